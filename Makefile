@@ -163,7 +163,7 @@ dist:
 
 .PHONY: clean
 clean:
-	rm -rf $(VENV) src/quorate/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist site
+	rm -rf $(VENV) src/quorate/common/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist site
 	find src tests bench examples -name __pycache__ -prune -exec rm -rf {} +
 
 $(VENV)/.stamp-venv:

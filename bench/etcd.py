@@ -47,7 +47,7 @@ from harness.cluster import (
 from harness.etcd_cluster import PUT, RANGE, TXN, EtcdCluster, UnaryClient, etcd_mode, get_status, translate_rpc_errors
 from loadgen import fixed_rate, h2load, watch_fanout
 from loadgen.h2load import Concurrency, H2LoadResult
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 SMALL_VALUE_BYTES, LARGE_VALUE_BYTES = 100, 4096
 """Value sizes in bytes."""

@@ -20,7 +20,7 @@ from harness.cluster import QuorateNodes, cpu_seconds, exit_on_error
 from harness.etcd_cluster import PUT, RANGE, UnaryClient, etcd_mode, translate_rpc_errors
 from loadgen import h2load
 from loadgen.h2load import Concurrency
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 SHAPE = Concurrency(8, 32)
 KEY = b"key-0"

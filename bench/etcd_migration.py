@@ -23,7 +23,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from harness.cluster import cpu_seconds
-from quorate.runtime.steps import run_to_completion
+from quorate.common.runtime.steps import run_to_completion
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import build_buckets
 from quorate.services.etcd.mvcc.key_value import KeyVersion

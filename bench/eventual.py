@@ -38,7 +38,7 @@ from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, QuorateNodes, exi
 from harness.eventual_data import preload_counters
 from harness.peer_proxy import PeerProxy
 from objects import WARMUP_S, objects_mode
-from quorate.runtime.format_version import EVENTUAL_FORMAT
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 
 NODES = range(3)
 DELAY_MS = 50

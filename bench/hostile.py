@@ -57,7 +57,7 @@ from harness.report import memory_mib
 from leader_stability import NodeSample, leaders_agreed, sample_node
 from loadgen.bystander import BystanderResult, connect
 from objects import objects_mode
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 KEYS = 100_000
 KEYS_PER_TXN = 125

@@ -24,13 +24,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
-from quorate.compilation.finder import loaded_target, use_compiled_for_simulator
+from quorate.common.compilation.finder import loaded_target, use_compiled_for_simulator
 
 if "--source" not in sys.argv:  # This must precede the import of the simulator.
     use_compiled_for_simulator()
 
-from quorate.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize, run_campaign
-from quorate.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.lab.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize, run_campaign
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
 
 SERVICES = ("zookeeper", "etcd", "objects")
 

@@ -39,7 +39,7 @@ try() {
   "$1" -m venv "$venv"
   "$venv/bin/pip" install "$2"
   "$venv/bin/quorate" --version >/dev/null
-  state=$("$venv/bin/python" -c 'from quorate.compilation.finder import use_compiled; print(use_compiled().name)')
+  state=$("$venv/bin/python" -c 'from quorate.common.compilation.finder import use_compiled; print(use_compiled().name)')
   [[ $state == "$3" ]] || { echo "$2: compiled modules are $state, not $3" >&2; return 1; }
   quietly "$venv/bin/python" "$work/source/tests/support/installation/smoke_check.py"
   mv "$2" dist/
@@ -69,7 +69,7 @@ for python in $pythons; do
   "$python" -m venv "$venv"
   "$venv/bin/pip" install "$pure[compile]" 'hatchling>=1.27'
   quietly "$venv/bin/quorate" compile
-  QUORATE_COMPILED_MODULES=$("$venv/bin/python" -c 'from quorate.compilation.finder import BUILD_DIR; print(BUILD_DIR)') \
+  QUORATE_COMPILED_MODULES=$("$venv/bin/python" -c 'from quorate.common.compilation.finder import BUILD_DIR; print(BUILD_DIR)') \
     build "$venv/bin/python" wheel "$work/source"
   wheel=$(ls "$work"/new/*.whl)
   if [[ $wheel == *-linux_* ]]; then

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Generate the Python module for the etcd API messages from src/quorate/wire/etcd/etcd.proto.
+# Generate the Python module for the etcd API messages from src/quorate/net/wire/etcd/etcd.proto.
 #
 # The output is committed, so installing Quorate needs no protobuf compiler. A test checks that it is up to date.
 # To write to another directory: scripts/generate-protobuf.sh DIRECTORY
@@ -7,8 +7,8 @@
 # The code that protoc generates needs a protobuf library at least as new as protoc, and registers its messages in the
 # default pool, which the application shares. This module therefore builds its classes from the descriptor instead.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/../src/quorate/wire/etcd"
-python=${PYTHON:-../../../../.venv/bin/python}
+cd "$(dirname "${BASH_SOURCE[0]}")/../src/quorate/net/wire/etcd"
+python=${PYTHON:-../../../../../.venv/bin/python}
 out=${1:-.}
 descriptors=$(mktemp)
 trap 'rm -f "$descriptors"' EXIT

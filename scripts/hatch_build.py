@@ -18,6 +18,6 @@ class CompiledModulesHook(BuildHookInterface):  # type: ignore[type-arg]
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         modules_dir = os.environ.get("QUORATE_COMPILED_MODULES")
         if modules_dir:
-            build_data["force_include"][modules_dir] = f"quorate/compilation/built/{Path(modules_dir).name}"
+            build_data["force_include"][modules_dir] = f"quorate/common/compilation/built/{Path(modules_dir).name}"
             build_data["pure_python"] = False
             build_data["infer_tag"] = True

@@ -9,7 +9,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from quorate.compilation.finder import BuildState, use_compiled
+from quorate.common.compilation.finder import BuildState, use_compiled
 
 YOUNG_GC_THRESHOLD = 25_000
 """The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""

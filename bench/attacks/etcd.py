@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from attacks.target import AttackTarget
 from harness.etcd_cluster import COMPACT, PUT, RANGE, TXN, UnaryClient
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 RANGE_START, RANGE_END = b"key/", b"key0"
 KEYS = 100_000

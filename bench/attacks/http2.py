@@ -14,7 +14,7 @@ from attacks.etcd import ALL_KEYS_REQUEST, RANGE_END, RANGE_START
 from attacks.target import AttackTarget
 from harness.etcd_cluster import PUT, RANGE, WATCH
 from harness.raw_http2 import DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, RawGrpcConnection, http2_frame
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 RST_STREAM, PING, CONTINUATION = 3, 6, 9
 CANCEL = struct.pack(">I", 8)

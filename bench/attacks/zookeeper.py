@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from attacks.target import AttackTarget
 from attacks.zookeeper_session import RawSession, encode_request
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     OPEN_ACL_UNSAFE,

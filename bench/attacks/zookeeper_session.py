@@ -8,9 +8,9 @@ import struct
 import time
 
 from attacks.target import AttackTarget
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import REPLY_HEADER, REQUEST_HEADER, ConnectRequest, Op
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import REPLY_HEADER, REQUEST_HEADER, ConnectRequest, Op
 
 CONNECT_FRAME = pack_buffer(ConnectRequest(0, 30_000, 0, bytes(16)).encode())
 RECONNECT_DELAY_S = 0.05

@@ -25,7 +25,7 @@ from harness.cluster import (
     stop_process,
     wait_for_modes,
 )
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 PEER_PORT_OFFSET = 1000
 CALL_TIMEOUT_S = 10.0

@@ -23,7 +23,7 @@ from harness.etcd_cluster import COMPACT, PUT, RANGE, UnaryClient, get_status, t
 from harness.raw_http2 import RawGrpcConnection
 from harness.report import MIB, Metric, Report, memory_mib
 from loadgen import h2load
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 VALUE_BYTES = 100
 FEW_KEYS = 10_000

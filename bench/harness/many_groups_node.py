@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-from quorate.compilation.finder import use_compiled
+from quorate.common.compilation.finder import use_compiled
 
 FIRST_COPY_ID = 100
 

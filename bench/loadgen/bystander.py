@@ -27,7 +27,7 @@ from kazoo.interfaces import IAsyncResult
 
 from harness.etcd_cluster import CALL_TIMEOUT_S, PUT, RANGE, DoneCallback, UnaryClient
 from harness.helper_process import wait_for_start_signal
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 INTERVAL_S = 0.01
 VALUE = b"x" * 100

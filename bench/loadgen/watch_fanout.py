@@ -18,7 +18,7 @@ import msgspec
 from harness.cluster import BenchmarkError
 from harness.etcd_cluster import PUT, WATCH
 from harness.raw_http2 import RawGrpcConnection
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 KEY = b"watched"
 MARKER = b"<seen-by-all-of-them>"

@@ -2,9 +2,9 @@
 
     python examples/order_payment/order_payment.py
 
-The coordinator and participants come from `quorate.textbook.two_phase_commit`. This file adds the two things needed to
-run them: a synced log and message delivery. Each host has its own log file. Messages stay inside this process, so that
-crashes can be injected at the critical moments.
+The coordinator and participants come from `quorate.lab.textbook.two_phase_commit`. This file adds the two things needed
+to run them: a synced log and message delivery. Each host has its own log file. Messages stay inside this process, so
+that crashes can be injected at the critical moments.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import tempfile
 from collections import deque
 from pathlib import Path
 
-from quorate.textbook.two_phase_commit import (
+from quorate.lab.textbook.two_phase_commit import (
     Coordinator,
     CoordinatorConfig,
     CoordinatorState,
@@ -22,10 +22,10 @@ from quorate.textbook.two_phase_commit import (
     ParticipantConfig,
     ParticipantState,
 )
-from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
-from quorate.textbook.two_phase_commit.messages import Outcome
-from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, decode_record, encode_record
-from quorate.textbook.two_phase_commit.table import Add, Create, IntegerTable, encode_operation
+from quorate.lab.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
+from quorate.lab.textbook.two_phase_commit.messages import Outcome
+from quorate.lab.textbook.two_phase_commit.records import AnyRecord, Committed, decode_record, encode_record
+from quorate.lab.textbook.two_phase_commit.table import Add, Create, IntegerTable, encode_operation
 
 TABLES = {"orders": {}, "stock": {"apples": 10}, "payment": {"ann": 100, "till": 0}}
 INQUIRY_INTERVAL_MS = 500

@@ -31,8 +31,8 @@ from quorate.testing.cluster import Cluster, Partition
 HERE = Path(__file__).parent
 ASSETS = {
     "/": ("text/html; charset=utf-8", HERE / "cap.html"),
-    "/base.css": ("text/css", files("quorate.web") / "base" / "base.css"),
-    "/base.js": ("text/javascript", files("quorate.web") / "base" / "base.js"),
+    "/base.css": ("text/css", files("quorate.services.web") / "base" / "base.css"),
+    "/base.js": ("text/javascript", files("quorate.services.web") / "base" / "base.js"),
 }
 JSON = "application/json"
 FORWARDED_HEADERS = ("content-type", "quorate-consistency", "quorate-require-leader", "quorate-timeout")

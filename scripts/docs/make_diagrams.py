@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from quorate.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.demos.api import DEMO_NAMES, load_demo
 
 OUTPUT_DIR = Path(__file__).parents[2] / "docs" / "images" / "concepts"
 

@@ -30,8 +30,8 @@ from griffe import (
 REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
     *("quorate.client", "quorate.errors", "quorate.objects.model", "quorate.statemachine"),
-    *("quorate.pytest_plugin", "quorate.simulation.harness", "quorate.simulation.user", "quorate.testing"),
-    *("quorate.consensus.api", "quorate.crdt", "quorate.objects.protocol.task_info", "quorate.wire.zookeeper"),
+    *("quorate.pytest_plugin", "quorate.lab.simulation.harness", "quorate.lab.simulation.user", "quorate.testing"),
+    *("quorate.consensus.api", "quorate.crdt", "quorate.objects.protocol.task_info", "quorate.net.wire.zookeeper"),
 )
 """The packages that define the documented names. Skipping the others saves seconds in every build."""
 ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})

@@ -27,14 +27,14 @@ from prometheus_client.parser import text_string_to_metric_families
 import quorate
 from quorate.cli.main import SECTIONS, main
 from quorate.client.objects import ERROR_TYPES_BY_CODE
+from quorate.common.runtime.memory import READS, MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
 from quorate.node.monitoring.metrics import NodeMetrics, PrometheusExporter
 from quorate.objects.protocol.messages import Problem
-from quorate.runtime.memory import READS, MemoryBudget
-from quorate.runtime.scheduler import Scheduler
-from quorate.services.objects.http_common import STATUS_BY_CODE
+from quorate.services.objects.http.common import STATUS_BY_CODE
 from quorate.services.registry import SERVICES
 
 MARKER: Final = re.compile(r"^<!-- generate: (\S+) -->$", re.MULTILINE)

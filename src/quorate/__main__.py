@@ -18,13 +18,13 @@ def runs_node(arguments: list[str]) -> bool:
 
 def _run() -> None:
     if runs_node(sys.argv[1:]):
-        from quorate.compilation.finder import BuildState, use_compiled
+        from quorate.common.compilation.finder import BuildState, use_compiled
 
         build_state = use_compiled()
         if build_state in (BuildState.OUTDATED, BuildState.UNUSABLE):
             print(f"This node runs {build_state.value}: quorate compile", file=sys.stderr)
     elif sys.argv[1:2] == ["simulate"]:
-        from quorate.compilation.finder import use_compiled_for_simulator
+        from quorate.common.compilation.finder import use_compiled_for_simulator
 
         use_compiled_for_simulator()
     from quorate.cli.main import main

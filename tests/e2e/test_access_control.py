@@ -25,9 +25,9 @@ from kazoo.exceptions import NoAuthError
 from kazoo.security import make_acl
 
 from quorate.cli.main import main
+from quorate.common.security.ca import CertificateAuthority
+from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.node.config.config import listener_protections, load_config, make_config
-from quorate.security.ca import CertificateAuthority
-from quorate.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.services.etcd.gateway.routes import make_routes
 from quorate.statemachine.embedded import loopback_ports
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
-TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "web" / "console"
+TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "services" / "web" / "console"
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
 OWNERS = ["ann", "bob", "cat", "dan"]
 

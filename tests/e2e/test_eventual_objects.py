@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from quorate.runtime.format_version import EVENTUAL_FORMAT
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from tests.e2e.operations.test_sharding import change, shard_list, wait_until_healthy
 from tests.support.e2e import cart
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, running

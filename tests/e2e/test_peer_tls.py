@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from quorate.common.runtime.framing import FrameEncoder
+from quorate.common.security.ca import CertificateAuthority
 from quorate.net.peer.handshake import LocalIdentity, make_hello
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose
 from quorate.node.config.config import TlsConfig, render_config
-from quorate.runtime.framing import FrameEncoder
-from quorate.security.ca import CertificateAuthority
 from tests.e2e.operations.test_rolling_restart import CounterClient, restart, wait_for_increments
 from tests.support.e2e.cluster import Cluster, Node, eventually, running
 from tests.support.fixtures.process_cluster import MakeCluster

@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.security.ca import CertificateAuthority
+from quorate.common.security.ca import CertificateAuthority
 from tests.support.e2e.cluster import PortReservation, eventually
 from tests.support.e2e.up_command import NODES, UpCommand, find_port_block
 from tests.support.paths import ROOT

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 
-from quorate.runtime.format_version import NEWEST
+from quorate.common.runtime.format_version import NEWEST
 from tests.formats.catalog import FORMATS, GOLDEN, SCHEMA, golden_file, schema
 
 

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import inspect as types
 
 import quorate
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT, OLDEST
 from quorate.consensus.api.membership import Configuration, decode_configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.paxos import hard_state as paxos
@@ -23,6 +24,7 @@ from quorate.consensus.raft import hard_state as raft
 from quorate.consensus.zab import hard_state as zab
 from quorate.crdt.context import interval
 from quorate.crdt.entries import Element, Entries, Tally
+from quorate.net.wire.zookeeper.protocol import Op
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.node.sharding.local_log import decode_records, encode_records, local_group_of
@@ -31,7 +33,6 @@ from quorate.objects.protocol.eventual import encode_entries
 from quorate.objects.protocol.messages import ObjectName, without_shared_positions
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.runtime.format_version import EVENTUAL_FORMAT, OLDEST
 from quorate.services.consul.store import store as consul_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.etcd.store.store import Store as EtcdStore
@@ -52,7 +53,6 @@ from quorate.storage.snapshots import SnapshotInfo, SnapshotStore, snapshot_path
 from quorate.storage.wal.format import AppliedThrough, DiscardGroup, SaveMetadata
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import read_wal_contents
-from quorate.wire.zookeeper.protocol import Op
 from tests.formats.service_samples import NOW_MS, SERVICES, ServiceSample, Values, sample_values
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -19,8 +19,20 @@ from uuid import UUID
 import msgspec
 
 import quorate
+from quorate.common.runtime.format_version import CONSUL_FORMAT, OLDEST
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.zookeeper.protocol import (
+    AclEntry,
+    Check,
+    Create,
+    CreateTTL,
+    Delete,
+    Op,
+    SetACL,
+    SetData,
+    pack_multi,
+)
 from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
-from quorate.runtime.format_version import CONSUL_FORMAT, OLDEST
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.consul.store import kv as consul_kv
 from quorate.services.consul.store.store import Store as ConsulStore
@@ -63,8 +75,6 @@ from quorate.services.zookeeper.store import commands as zookeeper
 from quorate.services.zookeeper.store.permissions import Identities
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from quorate.statemachine.store import MachineDefinition, StateMachineStore
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, CreateTTL, Delete, Op, SetACL, SetData, pack_multi
 from tests.support.etcd.store_helpers import apply_all, encode_command
 from tests.support.membership_store import address, incarnation_of, voter
 
@@ -459,7 +469,7 @@ class Gift(Item):
 
 @dataclass
 class Values:
-    """A sample that covers the plain types and the extension types of `quorate.serialization`."""
+    """A sample that covers the plain types and the extension types of `quorate.common.serialization`."""
 
     items: list[Item]
     large: int

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
-from quorate.runtime.format_version import NEWEST
 from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, make_result_key, object_key
 from quorate.services.objects.store.store import Aborted, AbortReason, Store
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema

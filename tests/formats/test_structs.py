@@ -20,7 +20,7 @@ from tests.formats.structs import SAMPLES
 GOLDEN_STRUCTS = GOLDEN / "structs.txt"
 """The MessagePack encoding of each sample as a bytes literal, one per line, sorted."""
 
-SIMULATOR_PACKAGE = "quorate.simulation."
+SIMULATOR_PACKAGE = "quorate.lab.simulation."
 """Simulator structs need no sample, because they stay within one process. Those in plan and trace files do have
 samples.
 """

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from quorate.simulation.runtime.violation import Violation
+    from quorate.lab.simulation.runtime.violation import Violation
 
 SHOP_CAMPAIGN: Final = "two_phase_commit/shop"
 """The campaign that runs `tests.support.two_phase_commit.shop`."""
@@ -39,7 +39,7 @@ def load(campaign: str) -> None:
     if campaign == SHOP_CAMPAIGN:
         import tests.support.two_phase_commit.shop  # noqa: F401
     else:
-        import quorate.simulation.runner.run  # noqa: F401
+        import quorate.lab.simulation.runner.run  # noqa: F401
 
 
 def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
@@ -47,7 +47,7 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
 
     An exception other than `Violation` also counts as a finding.
     """
-    from quorate.simulation.runtime.violation import Violation
+    from quorate.lab.simulation.runtime.violation import Violation
 
     try:
         violation = _run_shop(seed) if campaign == SHOP_CAMPAIGN else _simulate(campaign, seed, duration_s)
@@ -60,8 +60,8 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
 
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:
-    from quorate.simulation.runner.run import PlanOptions, run_seed
-    from quorate.simulation.runtime.plan import choose_size
+    from quorate.lab.simulation.runner.run import PlanOptions, run_seed
+    from quorate.lab.simulation.runtime.plan import choose_size
 
     protocol, service = campaign.split("/")
     options = PlanOptions(protocol=protocol, service=service)

@@ -74,7 +74,7 @@ def test_import_loads_mutated_module(name: str) -> None:
     result = run_python(
         f"mutant = catalog.MUTANTS[{name!r}]",
         "apply.apply(mutant)",
-        "import quorate.simulation.runner.run",  # imports all node and service modules
+        "import quorate.lab.simulation.runner.run",  # imports all node and service modules
         "apply.check_applied(mutant)",
         "from quorate.services.zookeeper.store import store",
         "print(hasattr(store, '_is_gone'))",

@@ -25,7 +25,7 @@ LAZY_IMPORT_EXCEPTIONS = {("quorate", "importlib")}
 """Allowed (module, import) pairs. The root package uses `importlib` to load its public names on first access."""
 
 PURE_PATTERN = re.compile(
-    r"quorate\.(consensus|crdt|textbook|errors|net\.http2|services\.\w+\.(store|mvcc))\b.*"
+    r"quorate\.(consensus|crdt|lab\.textbook|errors|net\.http2|services\.\w+\.(store|mvcc))\b.*"
     r"|quorate\.statemachine\.(base|commands|state_codec|store)"
 )
 """Modules that must be deterministic and free of I/O, as must all the modules that they import."""
@@ -59,7 +59,7 @@ CLOCK_METHODS = {"now", "utcnow", "today", "fromtimestamp", "timestamp", "astime
 A pure module that imports `datetime` must not refer to them, not even as a `default_factory`.
 """
 
-UNUSED_BY_STORES = {("quorate.services.api", "quorate.runtime.scheduler")}
+UNUSED_BY_STORES = {("quorate.services.api", "quorate.common.runtime.scheduler")}
 """Imports that need not be pure. `FrontendConfig` shares a module with `Store`, and holds the scheduler. A store that
 imports the scheduler itself still fails the test.
 """

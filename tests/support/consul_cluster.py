@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import Request, Response
 from quorate.services.api import Service
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.service import create_service
 from quorate.services.consul.store.store import Store
-from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
-from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import cached_property
 from typing import Any
 
+from quorate.common.runtime.format_version import NEWEST
 from quorate.node.replication.admission import BACKLOG_BYTES, AdmissionController, Charge
-from quorate.runtime.format_version import NEWEST
 from quorate.services.api import SINGLE_FLOW, CostFunction, Flows, ReadInfo, ReadOptions, RejectReason
 
 

@@ -15,7 +15,7 @@ import click
 
 from quorate._version import __version__
 from quorate.cli.common.errors import EXIT_INTERRUPTED, CommandError
-from quorate.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.format_version import UnknownFormatError
 
 SECTIONS = MappingProxyType(
     {

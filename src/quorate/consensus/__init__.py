@@ -19,5 +19,6 @@ All three protocol packages have the same layout: `messages`, `hard_state`, `sta
 `leader` and `replica`. Shared code uses Raft's vocabulary, so a *term* is also a Paxos ballot or a ZAB epoch, and an
 *index* is also a Paxos slot number.
 
-For smaller algorithms that are meant only for study, such as single-decree Paxos and FloodSet, see `quorate.textbook`.
+For smaller algorithms that are meant only for study, such as single-decree Paxos and FloodSet, see
+`quorate.lab.textbook`.
 """

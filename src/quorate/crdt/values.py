@@ -19,8 +19,8 @@ from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get
 
 import msgspec
 
-from quorate.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
-from quorate.serialization.type_codecs import MAX_INT, MIN_INT
+from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
+from quorate.common.serialization.type_codecs import MAX_INT, MIN_INT
 
 _SELF_ENCODING_TYPES: Final = frozenset({NoneType, bool, int, float, str})
 _KEY_CLASS_NAMES: Final = frozenset({"builtins.str", "builtins.int", "uuid.UUID", "datetime.date"})

@@ -16,12 +16,12 @@ from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, Final
 
+from quorate.common.runtime.log_throttle import RejectionLogThrottle
+from quorate.common.runtime.scheduler import Priority, Worker
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.server.input_scheduler import CLOSE_WORK, InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
-from quorate.runtime.log_throttle import RejectionLogThrottle
-from quorate.runtime.scheduler import Priority, Worker
-from quorate.runtime.steps import TURN_WORK, Steps
 
 _log = logging.getLogger(__name__)
 

@@ -42,6 +42,7 @@ from pathlib import Path
 
 import msgspec
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import (
     NO_CONFIGURATION,
     Configuration,
@@ -66,7 +67,6 @@ from quorate.node.replication.decode_check import check_log, decoding, load_snap
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.node.sharding.local_log import LOCAL_SERVICE, first_group_of, is_local_group, local_group_of
-from quorate.runtime import format_version
 from quorate.services.api import RestorableStore, Store
 from quorate.services.common.shard_map import FIRST_SHARD
 from quorate.services.membership.commands import Member, Recover, encode

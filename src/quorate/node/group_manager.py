@@ -26,6 +26,8 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
+from quorate.common.runtime.memory import WRITES, MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, ReplicaConfig
 from quorate.consensus.paxos import flexible
@@ -47,8 +49,6 @@ from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
 from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage, first_group_of, local_group_of
 from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
-from quorate.runtime.memory import WRITES, MemoryBudget
-from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.frontends import NoFrontend

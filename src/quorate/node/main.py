@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NoReturn
 
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.log_config import configure_logging
 from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
@@ -28,8 +30,6 @@ from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
 from quorate.objects.protocol.messages import ObjectName
-from quorate.runtime.format_version import UnknownFormatError
-from quorate.runtime.log_config import configure_logging
 from quorate.services.api import Service
 from quorate.services.config import ServiceContext
 from quorate.services.frontends import NoFrontend

@@ -19,6 +19,8 @@ from functools import cached_property, partial
 from typing import Any
 
 from quorate._version import __version__
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Message,
@@ -95,8 +97,6 @@ from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.frontend import ClusterFrontend

@@ -19,13 +19,13 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.random_source import RandomSource
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.random_source import RandomSource
-from quorate.runtime.scheduler import Scheduler
-from quorate.security.principal import Principal
 from quorate.services.common.browse import DataBrowser
 from quorate.services.settings import ClientLimits
 
@@ -48,7 +48,7 @@ class Store(Protocol):
     """
 
     cluster_format: int
-    """The format version (`quorate.runtime.format_version`) that the store uses to apply commands and write snapshots.
+    """The format version (`format_version`) that the store uses to apply commands and write snapshots.
     The group raises it before the same command on every replica, so releases that behave differently can run in one
     cluster.
     """
@@ -387,7 +387,7 @@ class Group(Protocol):
         ...
 
     def format(self) -> int:
-        """Return the format (`quorate.runtime.format_version`) that the cluster has adopted. Every member can read it.
+        """Return the format (`format_version`) that the cluster has adopted. Every member can read it.
 
         `Store.cluster_format` can be lower, until the leader has learned of the format and an entry is applied.
         """

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Self
 
-from quorate.runtime.log_config import LogConfig
+from quorate.common.runtime.log_config import LogConfig
 
 
 @dataclass(frozen=True, slots=True)

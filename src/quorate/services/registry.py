@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
-from quorate.runtime.format_version import CONSUL_FORMAT
+from quorate.common.runtime.format_version import CONSUL_FORMAT
 from quorate.services.config import ServiceConfig, ServiceContext
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.etcd.common.config import EtcdConfig

@@ -11,8 +11,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Ite
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime.random_source import RandomSource
 from quorate.services.api import Frontend, FrontendConfig, Group, Service
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove

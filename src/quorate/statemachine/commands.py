@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.serialization.codec import ArgumentsCodec
+from quorate.common.serialization.schema import resolve_hints
+from quorate.common.serialization.type_codecs import SerializationError
 from quorate.errors import InvalidCommand
-from quorate.serialization.codec import ArgumentsCodec
-from quorate.serialization.schema import resolve_hints
-from quorate.serialization.type_codecs import SerializationError
 from quorate.statemachine.base import StateMachine, find_commands
 
 MAX_DISPLAY_CHARS: Final = 200

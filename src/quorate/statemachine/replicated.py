@@ -17,6 +17,7 @@ from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.registry import PROTOCOLS
 from quorate.errors import (
@@ -43,7 +44,6 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.security.context import SecurityContext
-from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, Service
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.frontend import InProcessFrontend

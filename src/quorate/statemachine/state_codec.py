@@ -1,4 +1,4 @@
-"""Serializes a state machine's annotated attributes, using the types that `quorate.serialization` supports."""
+"""Serializes a state machine's annotated attributes, using the types that `quorate.common.serialization` supports."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import inspect
 from collections.abc import Iterator
 from typing import Any, ClassVar, get_origin
 
+from quorate.common.serialization.codec import AttributesCodec
+from quorate.common.serialization.schema import resolve_hints
+from quorate.common.serialization.type_codecs import SerializationError
 from quorate.errors import StateMachineFailed
-from quorate.serialization.codec import AttributesCodec
-from quorate.serialization.schema import resolve_hints
-from quorate.serialization.type_codecs import SerializationError
 from quorate.statemachine.base import StateMachine
 
 

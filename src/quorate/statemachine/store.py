@@ -12,8 +12,8 @@ from zlib import crc32
 
 import msgspec
 
+from quorate.common.runtime import format_version
 from quorate.errors import CommandError, InvalidState, StateMachineFailed
-from quorate.runtime import format_version
 from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.statemachine.base import StateMachine, call_read_only
 from quorate.statemachine.commands import CommandCall, CommandCodec
@@ -36,7 +36,7 @@ is validated only by snapshots.
 """
 
 SNAPSHOT_FORMAT: Final = 2
-"""The snapshot format. Format 1, which has none of the markers of `quorate.serialization`, is also readable."""
+"""The snapshot format. Format 1, which has none of the markers of `quorate.common.serialization`, is also readable."""
 
 _IMMUTABLE_TYPES: Final = (type(None), bool, int, float, str, bytes)
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import NodeStopped
-from quorate.runtime.loop_thread import LoopThread
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.replicated import AsyncReplicated
 

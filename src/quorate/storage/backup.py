@@ -38,7 +38,7 @@ from typing import Final, TypeVar
 import msgspec
 from google_crc32c import extend, value
 
-from quorate.runtime import format_version
+from quorate.common.runtime import format_version
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk import fsync
 from quorate.storage.disk.api import Disk
@@ -141,7 +141,7 @@ class BackupEncoder:
     """
 
     def __init__(self, cluster_format: int = format_version.NEWEST) -> None:
-        """`cluster_format` is the newest format (`quorate.runtime.format_version`) that the snapshots may have."""
+        """`cluster_format` is the newest format (`format_version`) that the snapshots may have."""
         self._version = FORMAT_VERSION if cluster_format >= 4 else 1
         self._crc = 0
         self._file_bytes = 0

@@ -17,9 +17,9 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry, SaveState
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime import format_version
 from quorate.storage.datadir.atomic_rename import (
     CorruptRenamePlanError,
     RenamePlan,

@@ -34,7 +34,7 @@ from typing import Final, Protocol
 
 from google_crc32c import extend, value
 
-from quorate.runtime import format_version
+from quorate.common.runtime import format_version
 from quorate.storage.disk.api import Disk, DiskFullError, File
 
 FORMAT_VERSION: Final = 1

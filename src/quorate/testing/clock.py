@@ -22,7 +22,7 @@ from typing import Final
 
 from quorate.client.recipes.rate_limiter import LIMITERS_PREFIX
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
-from quorate.runtime.steps import run_to_completion
+from quorate.common.runtime.steps import run_to_completion
 from quorate.services.etcd.lease import Lessor
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler

@@ -16,9 +16,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart
 from quorate.node.config.config import NodeConfig, make_config, render_config
-from quorate.runtime.loop_thread import LoopThread
 from quorate.services.registry import listeners_of
 from quorate.statemachine.embedded import loopback_ports
 from quorate.testing.proxy import PartitionProxy

@@ -13,8 +13,8 @@ from collections.abc import Collection
 
 import msgspec
 
+from quorate.common.runtime.framing import HEADER_BYTES
 from quorate.net.peer.handshake_messages import Hello
-from quorate.runtime.framing import HEADER_BYTES
 
 HOST = "127.0.0.1"
 READ_CHUNK_BYTES = 1 << 16

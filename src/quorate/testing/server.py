@@ -15,6 +15,8 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from quorate.client.shared.session import mark_expired
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart, NodeStopped
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, StorageConfig, make_config
@@ -29,8 +31,6 @@ from quorate.objects.model.clock import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
-from quorate.runtime.format_version import UnknownFormatError
-from quorate.runtime.loop_thread import LoopThread
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import ConsulError
@@ -39,7 +39,7 @@ from quorate.services.consul.store.sessions import SESSIONS, DestroySession, dec
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.objects.config import ObjectsConfig
-from quorate.services.objects.http import HttpListener
+from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 from quorate.services.registry import DEFAULT_SERVICES, SERVICES

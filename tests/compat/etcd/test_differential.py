@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.differential import DifferentialRun, MismatchError, Server, Step, shrink
 from tests.support.etcd.json_client import JsonServer
 from tests.support.etcd.servers import EtcdApiCluster

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import pytest
 from google.protobuf.message import Message
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.differential import Server
 from tests.support.etcd.json_client import JsonServer
 from tests.support.etcd.servers import Etcd, Quorate

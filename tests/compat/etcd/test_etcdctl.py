@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.etcdctl_sessions import RunningCommand, Session, compare, start_sessions
 from tests.support.etcd.servers import EtcdApiCluster, etcdctl

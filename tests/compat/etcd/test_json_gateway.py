@@ -14,12 +14,12 @@ from typing import Any
 import grpc
 import pytest
 
+from quorate.common.security.ca import CertificateAuthority
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.security.ca import CertificateAuthority
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import MAX_UNCHUNKED_BYTES
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.differential import REVISION_FIELDS
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from quorate.cli.main import main
 from quorate.cli.ops.migration.etcd_snapshot import load_etcd_file
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, etcdctl, running_etcdctl
 from tests.support.fixtures.client_servers import etcd_35

@@ -19,12 +19,10 @@ from typing import Any, NamedTuple
 import pytest
 from kazoo.security import make_digest_acl_credential
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.services.zookeeper.auth.authenticator import AuthPolicy
-from quorate.services.zookeeper.config import ZooKeeperConfig
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     AUTH_XID,
     MULTI_END,
     MULTI_HEADER,
@@ -43,6 +41,8 @@ from quorate.wire.zookeeper.protocol import (
     WatcherEvent,
     read_acl,
 )
+from quorate.services.zookeeper.auth.authenticator import AuthPolicy
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from tests.support.marks import thorough
 from tests.support.zookeeper.frontend_cluster import Cluster
 from tests.support.zookeeper.raw_client import RawClient, sasl_response

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cli.ops.migration.zookeeper_data_dir import load_zookeeper_dir
-from quorate.wire.zookeeper.protocol import Op
+from quorate.net.wire.zookeeper.protocol import Op
 from tests.support.zookeeper.migration import (
     Tree,
     create_fixed_znodes,

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 from kazoo.security import make_digest_acl_credential
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     AclEntry,
     AuthPacket,

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from quorate.common.runtime.framing import FrameEncoder
 from quorate.consensus.api.records import Entry, Record, SaveEntry, SaveState
 from quorate.consensus.api.replica import Message
 from quorate.consensus.paxos import hard_state as paxos_state
@@ -26,7 +27,6 @@ from quorate.consensus.raft.hard_state import encode_hard_state
 from quorate.consensus.raft.messages import AppendEntriesResponse, RequestVote, RequestVoteResponse
 from quorate.consensus.zab import hard_state as zab_state
 from quorate.consensus.zab import messages as zab
-from quorate.runtime.framing import FrameEncoder
 from quorate.storage.wal.format import RECORDS_BLOCK, SEGMENT_HEADER_BYTES, BlockBuilder
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster
 from tests.support.e2e.durability_checker import DurabilityReport, TrackedWrites, check_trace

@@ -10,8 +10,8 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from tests.support.e2e.cluster import Cluster, Node, eventually
 
 M = TypeVar("M", bound=Message)

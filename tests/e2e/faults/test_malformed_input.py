@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST, OLDEST
+from quorate.common.runtime.framing import FrameEncoder
 from quorate.net.peer.handshake import WIRE_VERSION
 from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello, HelloReject
 from quorate.node.config.address import Address
-from quorate.runtime.format_version import NEWEST, OLDEST
-from quorate.runtime.framing import FrameEncoder
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, pause, running
 from tests.support.e2e.raw_zookeeper_client import (
     RawClient,

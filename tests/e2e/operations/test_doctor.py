@@ -19,8 +19,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
+from quorate.common.security.ca import CertificateAuthority
 from quorate.node.config.config import TimingConfig, TlsConfig, render_config
-from quorate.security.ca import CertificateAuthority
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.testing.cluster import Cluster as PartitionableCluster
 from tests.e2e.operations.test_rolling_upgrade import Writer

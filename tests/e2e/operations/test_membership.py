@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
+from quorate.common.runtime.framing import FrameEncoder
 from quorate.net.peer.handshake import WIRE_VERSION
 from quorate.net.peer.handshake_messages import HelloReject, NodeInfo, RejectionCode
-from quorate.runtime.framing import FrameEncoder
 from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, writing_in_background
 from tests.support.e2e.cluster import READY_TIMEOUT_S, SMALL_STORAGE, Cluster, Node, eventually, fail, pause, succeed
 from tests.support.fixtures.process_cluster import MakeCluster

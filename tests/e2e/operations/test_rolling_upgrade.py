@@ -17,8 +17,8 @@ import pytest
 from kazoo.exceptions import ConnectionLoss
 
 import quorate
+from quorate.common.runtime.format_version import CONSUL_FORMAT, NEWEST
 from quorate.node.main import EXIT_BAD_CONFIG
-from quorate.runtime.format_version import CONSUL_FORMAT, NEWEST
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.fixtures.process_cluster import MakeCluster

@@ -19,8 +19,8 @@ from click.testing import CliRunner
 
 from quorate import Client
 from quorate.cli.main import main
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.node.config.config import load_config, render_config
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import Cluster, eventually, fail, quorate, running, succeed
 from tests.support.e2e.up_command import UpCommand
 from tests.support.fixtures.process_cluster import MakeCluster

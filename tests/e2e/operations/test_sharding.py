@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.objects.protocol.slots import key_slot
-from quorate.runtime.format_version import SHARDING_FORMAT
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
 from tests.support.e2e.cluster import quorate as run_quorate

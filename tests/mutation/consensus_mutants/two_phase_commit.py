@@ -6,10 +6,10 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_BASE: Final = "quorate.textbook.two_phase_commit.effects_builder"
-_COORDINATOR: Final = "quorate.textbook.two_phase_commit.coordinator"
-_PARTICIPANT: Final = "quorate.textbook.two_phase_commit.participant"
-_STATES: Final = "quorate.textbook.two_phase_commit.states"
+_BASE: Final = "quorate.lab.textbook.two_phase_commit.effects_builder"
+_COORDINATOR: Final = "quorate.lab.textbook.two_phase_commit.coordinator"
+_PARTICIPANT: Final = "quorate.lab.textbook.two_phase_commit.participant"
+_STATES: Final = "quorate.lab.textbook.two_phase_commit.states"
 
 
 def _send_before_durable(messages: str) -> Change:

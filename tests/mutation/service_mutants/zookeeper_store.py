@@ -39,8 +39,8 @@ MUTANTS: Final = (
             ),
             Change(
                 _STORE,
-                "from quorate.runtime.steps import Steps",
-                "from quorate.runtime.steps import Steps, run_to_completion",
+                "from quorate.common.runtime.steps import Steps",
+                "from quorate.common.runtime.steps import Steps, run_to_completion",
             ),
         ),
     ),

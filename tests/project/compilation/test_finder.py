@@ -15,9 +15,9 @@ from click.testing import CliRunner
 
 from quorate.__main__ import run
 from quorate.cli.main import main
-from quorate.compilation import build
-from quorate.compilation.finder import DIGEST_FILE_NAME, NODE, SIMULATOR, BuildState, build_state, source_digest
-from quorate.compilation.modules import SOURCE_PATHS
+from quorate.common.compilation import build
+from quorate.common.compilation.finder import DIGEST_FILE_NAME, NODE, SIMULATOR, BuildState, build_state, source_digest
+from quorate.common.compilation.modules import SOURCE_PATHS
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_unloadable_libraries_fall_back_to_the_source(package: Path) -> None:
         (build_dir / file).write_bytes(b"no library of this system")
     (build_dir / DIGEST_FILE_NAME).write_text(source_digest(package))
     script = (
-        "import sys; from pathlib import Path; from quorate.compilation.finder import NODE, use_compiled;"
+        "import sys; from pathlib import Path; from quorate.common.compilation.finder import NODE, use_compiled;"
         "from dataclasses import replace;"
         "print(use_compiled(replace(NODE, build_dir=Path(sys.argv[1])), Path(sys.argv[2])).name);"
         "import quorate.node.replication.driver; print(quorate.node.replication.driver.__file__)"
@@ -85,9 +85,9 @@ def test_compile_check_reports_the_build_state() -> None:
 SIMULATION_SCRIPT = """
 import json, sys
 if sys.argv[1] == "compiled":
-    from quorate.compilation.finder import use_compiled_for_simulator
+    from quorate.common.compilation.finder import use_compiled_for_simulator
     use_compiled_for_simulator()
-from quorate.simulation.runner.run import PlanOptions, run_seed
+from quorate.lab.simulation.runner.run import PlanOptions, run_seed
 outcome = run_seed(5, PlanOptions(service="all", duration_s=8.0))
 print(json.dumps([outcome.digest, sys.modules["quorate.node.replication.driver"].__file__]))
 """
@@ -120,8 +120,8 @@ def test_compiled_and_source_simulations_have_the_same_digest() -> None:
 def test_simulate_falls_back_to_the_build_for_nodes() -> None:
     with (
         patch("sys.argv", ["quorate", "simulate"]),
-        patch("quorate.compilation.finder.loaded_target", return_value=None),
-        patch("quorate.compilation.finder.use_compiled", return_value=BuildState.MISSING) as use_compiled,
+        patch("quorate.common.compilation.finder.loaded_target", return_value=None),
+        patch("quorate.common.compilation.finder.use_compiled", return_value=BuildState.MISSING) as use_compiled,
         patch("quorate.cli.main.main"),
     ):
         run()
@@ -130,11 +130,11 @@ def test_simulate_falls_back_to_the_build_for_nodes() -> None:
 
 WORKER_SCRIPT = """
 import sys
-from quorate.compilation.finder import TARGETS, use_compiled
-from quorate.simulation.runner.process_pool import ProcessPool
+from quorate.common.compilation.finder import TARGETS, use_compiled
+from quorate.lab.simulation.runner.process_pool import ProcessPool
 use_compiled(TARGETS["simulator"])
 with ProcessPool(1, eval) as pool:
-    pool.submit(0, "__import__('importlib').import_module('quorate.simulation.runtime.loop').__file__", 60)
+    pool.submit(0, "__import__('importlib').import_module('quorate.lab.simulation.runtime.loop').__file__", 60)
     print(pool.wait(60)[0][2])
 """
 
@@ -158,7 +158,7 @@ def test_simulator_workers_load_the_compiled_modules_of_their_parent() -> None:
 def test_commands_that_run_a_node_load_the_compiled_modules(arguments: str, expected: bool) -> None:
     with (
         patch("sys.argv", ["quorate", *arguments.split()]),
-        patch("quorate.compilation.finder.use_compiled") as use_compiled,
+        patch("quorate.common.compilation.finder.use_compiled") as use_compiled,
         patch("quorate.cli.main.main"),
     ):
         run()

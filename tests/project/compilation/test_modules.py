@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.compilation.modules import MODULE_GROUPS, SIMULATOR_GROUPS, SOURCE_PATHS
+from quorate.common.compilation.modules import MODULE_GROUPS, SIMULATOR_GROUPS, SOURCE_PATHS
 from tests.project.test_architecture import MODULES, Module, imports_of
 
 COMPILED_MODULES = {module for modules in MODULE_GROUPS.values() for module in modules}
@@ -49,7 +49,7 @@ def test_simulator_modules_have_no_subclasses_outside_their_build() -> None:
     assert [
         subclass
         for name in MODULES.keys() - SIMULATOR_MODULES - COMPILED_MODULES
-        if not name.startswith("quorate.demos")
+        if not name.startswith("quorate.lab.demos")
         for subclass in subclasses_defined_in(MODULES[name], SIMULATOR_MODULES)
     ] == []
 
@@ -60,7 +60,7 @@ def test_subclass_of_a_compiled_class_is_detected() -> None:
 
 
 def test_no_compiled_exception_inherits_from_an_uncompiled_one() -> None:
-    """Such an exception crashes the garbage collector. See `quorate.compilation.modules`."""
+    """Such an exception crashes the garbage collector. See `quorate.common.compilation.modules`."""
     for compiled in (COMPILED_MODULES, COMPILED_MODULES | SIMULATOR_MODULES):
         uncompiled = MODULES.keys() - compiled
         subclasses = [each for name in compiled for each in subclasses_defined_in(MODULES[name], uncompiled)]

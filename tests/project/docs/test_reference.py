@@ -11,13 +11,13 @@ import griffe
 import pytest
 
 import quorate
-import quorate.simulation.user
+import quorate.lab.simulation.user
 import quorate.testing
 from quorate.cli.main import main
 from quorate.node.config.config import _KNOWN_KEYS
 from quorate.node.config.security import LISTENERS
 from quorate.node.config.variables import KEYS_BY_VARIABLE
-from quorate.services.objects.http_common import STATUS_BY_CODE
+from quorate.services.objects.http.common import STATUS_BY_CODE
 from scripts.docs import python_api, reference
 from tests.support.paths import DOCS, ROOT
 
@@ -53,7 +53,7 @@ def test_python_api_is_complete(documented: dict[str, griffe.Object]) -> None:
 def undocumented_exports(documented: dict[str, griffe.Object]) -> Iterator[str]:
     names = {item.name for item in documented.values()}
     text = "".join(item.docstring.value for item in documented.values() if item.docstring)
-    for name in (*quorate.__all__, *quorate.testing.__all__, *quorate.simulation.user.__all__):
+    for name in (*quorate.__all__, *quorate.testing.__all__, *quorate.lab.simulation.user.__all__):
         if name not in names and f"With asyncio: `{name}`" not in text:
             yield name
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorate.wire.etcd import etcd_pb2
+from quorate.net.wire.etcd import etcd_pb2
 from tests.support.paths import ROOT
 
 APPLICATION_SCRIPT = """
@@ -19,7 +19,7 @@ app_file = FileDescriptorProto(name="etcd.proto", package="quorate.etcd")
 app_file.message_type.add(name="PutRequest")
 descriptor_pool.Default().AddSerializedFile(app_file.SerializeToString())
 
-from quorate.wire.etcd.etcd_pb2 import PutRequest
+from quorate.net.wire.etcd.etcd_pb2 import PutRequest
 print(PutRequest(key=b"k").SerializeToString())
 """
 

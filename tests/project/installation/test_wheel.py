@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from quorate.compilation.finder import BUILD_DIR, BuildState, build_state
+from quorate.common.compilation.finder import BUILD_DIR, BuildState, build_state
 from tests.support.installation import smoke_check
 from tests.support.paths import ROOT
 
 BUILD_STATE_SCRIPT = """
-from quorate.compilation.finder import use_compiled
+from quorate.common.compilation.finder import use_compiled
 print(use_compiled().name)
 import quorate.node.replication.driver
 print(quorate.node.replication.driver.__file__)

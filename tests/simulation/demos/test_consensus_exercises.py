@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.demos import quorums, state_machines
+from quorate.lab.demos import quorums, state_machines
 
 
 def test_larger_election_quorum_makes_the_small_write_quorum_safe(monkeypatch: pytest.MonkeyPatch) -> None:

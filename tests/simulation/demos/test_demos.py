@@ -6,7 +6,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from quorate.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.demos.api import DEMO_NAMES, load_demo
 from tests.support.marks import thorough
 from tests.support.paths import DOCS
 

@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from quorate.simulation.faults import FAULTS, FaultContext
-from quorate.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
-from quorate.simulation.runner.run import RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY, run
-from quorate.simulation.runtime.plan import Injection, Plan
+from quorate.lab.simulation.faults import FAULTS, FaultContext
+from quorate.lab.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
+from quorate.lab.simulation.runner.run import RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY, run
+from quorate.lab.simulation.runtime.plan import Injection, Plan
 
 BEGIN_S = 2.0
 QUIET_S = 1.0

@@ -7,15 +7,15 @@ from collections import Counter
 import msgspec
 import pytest
 
+from quorate.lab.simulation.faults import SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.invariants.shards import RECOVERIES_KEY, ShardInvariants, find_leftover
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run, run_seed
+from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error
+from quorate.lab.simulation.runtime.violation import Violation
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.store import Aborted, AbortReason, Store
-from quorate.simulation.faults import SHARDED_ONLY_FAULTS
-from quorate.simulation.invariants.shards import RECOVERIES_KEY, ShardInvariants, find_leftover
-from quorate.simulation.runner.run import PlanOptions, generate_plan, run, run_seed
-from quorate.simulation.runtime.plan import Injection, Plan, find_plan_error
-from quorate.simulation.runtime.violation import Violation
 
 ATTEMPT = Attempt(b"id", 0, 1)
 PREPARE = 1, Prepare(ATTEMPT, Commit(()))

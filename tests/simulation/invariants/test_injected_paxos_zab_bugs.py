@@ -24,7 +24,7 @@ from quorate.consensus.zab import state as zab_state
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.leader import Leader as ZabLeader
 from quorate.consensus.zab.messages import AckLeader
-from quorate.simulation.runtime.violation import Violation
+from quorate.lab.simulation.runtime.violation import Violation
 from tests.unit.consensus.paxos import test_paxos_random_walk
 from tests.unit.consensus.zab import test_zab_random_walk
 

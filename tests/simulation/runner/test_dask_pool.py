@@ -18,13 +18,13 @@ import pytest
 from click.testing import CliRunner
 
 from quorate.cli.main import main
-from quorate.compilation.finder import PACKAGE_DIR
-from quorate.simulation.runner import dask_pool
-from quorate.simulation.runner.campaign import run_campaign
-from quorate.simulation.runner.code_identity import code_identity
-from quorate.simulation.runner.dask_pool import ClusterError, DaskPool
-from quorate.simulation.runner.process_pool import HANG
-from quorate.simulation.runtime.plan import Plan
+from quorate.common.compilation.finder import PACKAGE_DIR
+from quorate.lab.simulation.runner import dask_pool
+from quorate.lab.simulation.runner.campaign import run_campaign
+from quorate.lab.simulation.runner.code_identity import code_identity
+from quorate.lab.simulation.runner.dask_pool import ClusterError, DaskPool
+from quorate.lab.simulation.runner.process_pool import HANG
+from quorate.lab.simulation.runtime.plan import Plan
 from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import run_nondeterministic, run_passing, run_spinning

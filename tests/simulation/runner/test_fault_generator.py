@@ -10,13 +10,13 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.simulation.faults import FAULTS, SHARDED_ONLY_FAULTS, FaultContext
-from quorate.simulation.faults.scenarios.general import SEQUENCES
-from quorate.simulation.faults.scenarios.rare_paths import BACKLOG_S
-from quorate.simulation.harness.cluster import client_host
-from quorate.simulation.runner.fault_generator import generate_injections
-from quorate.simulation.runtime.disk import SYNC_LATENCY_S
-from quorate.simulation.runtime.plan import Injection
+from quorate.lab.simulation.faults import FAULTS, SHARDED_ONLY_FAULTS, FaultContext
+from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
+from quorate.lab.simulation.faults.scenarios.rare_paths import BACKLOG_S
+from quorate.lab.simulation.harness.cluster import client_host
+from quorate.lab.simulation.runner.fault_generator import generate_injections
+from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
+from quorate.lab.simulation.runtime.plan import Injection
 from tests.support.simulation.fault_cluster import FaultHarness
 
 CONTEXT = FaultContext(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))

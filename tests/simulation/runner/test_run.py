@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
+from quorate.lab.simulation.faults import MEMBERSHIP_CHANGING_FAULTS
+from quorate.lab.simulation.runner.campaign import run_and_summarize
+from quorate.lab.simulation.runner.report import render_violation
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run, run_seed
+from quorate.lab.simulation.runtime.plan import Injection, Plan
+from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.simulation.faults import MEMBERSHIP_CHANGING_FAULTS
-from quorate.simulation.runner.campaign import run_and_summarize
-from quorate.simulation.runner.report import render_violation
-from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run, run_seed
-from quorate.simulation.runtime.plan import Injection, Plan
-from quorate.simulation.workloads.registry import SERVICES
 
 SHORT = PlanOptions(duration_s=10.0)
 
@@ -125,7 +125,7 @@ def test_run_is_independent_of_earlier_runs_in_process() -> None:
 @pytest.mark.thorough
 def test_run_is_independent_of_hash_seed() -> None:
     script = (
-        "from quorate.simulation.runner.run import PlanOptions, run_seed; "
+        "from quorate.lab.simulation.runner.run import PlanOptions, run_seed; "
         "print(run_seed(5, PlanOptions(duration_s=8.0)).digest)"
     )
     digests = {

@@ -11,7 +11,7 @@ pytest_plugins = ["pytester"]
 
 EXAMPLE_TESTS = """
 import asyncio
-from quorate.simulation.user import StateMachineClient
+from quorate.lab.simulation.user import StateMachineClient
 
 class Counter:
     def __init__(self):

@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 from examples.simulate_counter import Counter, check_exactly_once, increment, read_final_value
 
-from quorate.checking.history import Operation
-from quorate.checking.models import IMPOSSIBLE, Action, Model, State
-from quorate.simulation.user import ClientWorld, Simulate, StateMachineClient
+from quorate.lab.checking.history import Operation
+from quorate.lab.checking.models import IMPOSSIBLE, Action, Model, State
+from quorate.lab.simulation.user import ClientWorld, Simulate, StateMachineClient
 from tests.support.marks import thorough
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed

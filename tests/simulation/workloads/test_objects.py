@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.simulation.runner.run import PlanOptions, run_seed
-from quorate.simulation.runtime import machine
-from quorate.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
-from quorate.simulation.workloads.objects.journals import JournalHistory
+from quorate.lab.simulation.runner.run import PlanOptions, run_seed
+from quorate.lab.simulation.runtime import machine
+from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
+from quorate.lab.simulation.workloads.objects.journals import JournalHistory
 from tests.support.marks import thorough
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import quorate
 from quorate.client.etcd.errors import OutcomeUnknown
-from quorate.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
+from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 
 
 def drop_responses(client: quorate.AsyncClient, every: int) -> list[int]:

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from random import Random
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.wire.etcd.etcd_pb2 import LeaseLeasesRequest, LeaseRevokeRequest
+from quorate.net.wire.etcd.etcd_pb2 import LeaseLeasesRequest, LeaseRevokeRequest
 
 TIMEOUT_S = 20
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import NO_CONFIGURATION
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState
 from quorate.consensus.api.replica import (
@@ -32,8 +33,7 @@ from quorate.consensus.api.replica import (
     SnapshotSent,
     Tick,
 )
-from quorate.runtime.random_source import RandomSource
-from quorate.simulation.invariants.durable_log import LogModel
+from quorate.lab.simulation.invariants.durable_log import LogModel
 
 
 @dataclass(frozen=True, slots=True)

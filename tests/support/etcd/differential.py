@@ -19,7 +19,7 @@ import grpc
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.auth_client import method_for
 
 ResponseText: TypeAlias = str

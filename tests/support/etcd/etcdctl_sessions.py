@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.etcd.servers import EtcdApiCluster, etcdctl, running_etcdctl
 

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 from google.protobuf.message import Message
 
+from quorate.common.runtime.random_source import RandomSource
+from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.runtime.random_source import RandomSource
-from quorate.security.principal import Principal
 from quorate.services.api import ClusterChangeError, FrontendConfig, Member, Membership, MembershipChanges, RejectReason
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend

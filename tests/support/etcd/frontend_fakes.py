@@ -6,15 +6,17 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from quorate.common.runtime.memory import RESPONSES, MemoryBudget
+from quorate.common.runtime.random_source import RandomSource
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.runtime.steps import Steps
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.runtime.memory import RESPONSES, MemoryBudget
-from quorate.runtime.random_source import RandomSource
-from quorate.runtime.scheduler import Scheduler
-from quorate.runtime.steps import Steps
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import RejectReason
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
@@ -25,8 +27,6 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.store_helpers import make_authenticator
 from tests.support.fake_groups import FakeGroupBase
 

@@ -10,9 +10,9 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.fast_encode import bytes_field
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.fast_encode import bytes_field
 
 
 class Case(NamedTuple):

@@ -7,10 +7,10 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
+from quorate.common.security.principal import ANONYMOUS
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.security.principal import ANONYMOUS
 
 M = TypeVar("M", bound=Message)
 

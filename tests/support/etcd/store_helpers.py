@@ -6,13 +6,13 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.tokens import SimpleTokens
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 
 COMMAND_TYPES: Final[dict[type[Message], tuple[bytes, type[Message]]]] = {
     pb.PutRequest: (commands.PUT, pb.PutResponse),

@@ -10,9 +10,9 @@ import operator
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 
 Response = (
     pb.RangeResponse

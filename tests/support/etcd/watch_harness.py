@@ -11,8 +11,9 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from quorate.runtime.memory import WATCHES, MemoryBudget
-from quorate.runtime.scheduler import Scheduler
+from quorate.common.runtime.memory import WATCHES, MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
@@ -21,7 +22,6 @@ from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch import WatchManager
 from quorate.services.etcd.watch.stream import WatchStream
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import make_authenticator
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.etcd_pb2 import (
     PutRequest,
     PutResponse,
     RangeRequest,

@@ -13,7 +13,7 @@ from examples.simulate_counter import Counter
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import NodeExists, ZooKeeperError
-from quorate.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
+from quorate.lab.simulation.user import ClientWorld, OutcomeUnknown, Refused, Simulate, StateMachineClient
 
 
 class Failed(Exception):

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import Message, NodeId
-from quorate.runtime.random_source import RandomSource
-from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
-from quorate.textbook.single_decree_paxos.hard_state import decode_acceptor
-from quorate.textbook.single_decree_paxos.messages import (
+from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
+from quorate.lab.textbook.single_decree_paxos.hard_state import decode_acceptor
+from quorate.lab.textbook.single_decree_paxos.messages import (
     Accept,
     Accepted,
     Effects,

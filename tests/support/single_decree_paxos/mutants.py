@@ -6,11 +6,11 @@ from collections.abc import Collection
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime.random_source import RandomSource
-from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
-from quorate.textbook.single_decree_paxos.messages import NO_BALLOT, Accept, Accepted, Ballot, Effects, ToAcceptor
+from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
+from quorate.lab.textbook.single_decree_paxos.messages import NO_BALLOT, Accept, Accepted, Ballot, Effects, ToAcceptor
 from tests.support.single_decree_paxos.environment import Roles
 
 

@@ -6,10 +6,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
-from quorate.simulation.runtime.violation import Violation
-from quorate.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
-from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
-from quorate.textbook.two_phase_commit.table import IntegerTable
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
+from quorate.lab.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
+from quorate.lab.textbook.two_phase_commit.table import IntegerTable
 from tests.support.two_phase_commit.environment import COORDINATOR, Environment, require
 
 

@@ -18,9 +18,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.simulation.runtime.violation import Violation
-from quorate.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
-from quorate.textbook.two_phase_commit.effects import (
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.textbook.two_phase_commit.coordinator import Coordinator, CoordinatorConfig
+from quorate.lab.textbook.two_phase_commit.effects import (
     Begin,
     BeginRejected,
     Effects,
@@ -30,11 +30,11 @@ from quorate.textbook.two_phase_commit.effects import (
     Send,
     Tick,
 )
-from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, Message, Outcome
-from quorate.textbook.two_phase_commit.participant import Participant, ParticipantConfig
-from quorate.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
-from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
-from quorate.textbook.two_phase_commit.table import IntegerTable
+from quorate.lab.textbook.two_phase_commit.messages import Address, AnyMessage, Message, Outcome
+from quorate.lab.textbook.two_phase_commit.participant import Participant, ParticipantConfig
+from quorate.lab.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
+from quorate.lab.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
+from quorate.lab.textbook.two_phase_commit.table import IntegerTable
 
 COORDINATOR = "coordinator"
 CLIENT = "client"

@@ -6,11 +6,11 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
-from quorate.textbook.two_phase_commit.coordinator import Coordinator
-from quorate.textbook.two_phase_commit.effects import Begin, RejectionReason
-from quorate.textbook.two_phase_commit.messages import Address
-from quorate.textbook.two_phase_commit.participant import Participant
-from quorate.textbook.two_phase_commit.table import Add, Create, Read, decode_result, encode_operation
+from quorate.lab.textbook.two_phase_commit.coordinator import Coordinator
+from quorate.lab.textbook.two_phase_commit.effects import Begin, RejectionReason
+from quorate.lab.textbook.two_phase_commit.messages import Address
+from quorate.lab.textbook.two_phase_commit.participant import Participant
+from quorate.lab.textbook.two_phase_commit.table import Add, Create, Read, decode_result, encode_operation
 from tests.support.two_phase_commit.checker import TransactionChecker
 from tests.support.two_phase_commit.environment import (
     CLIENT,

@@ -14,8 +14,9 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.runtime.random_source import RandomSource
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.services.api import AuditSink, FrontendConfig, RejectReason
 from quorate.services.settings import ClientLimits
 from quorate.services.zookeeper.config import ZooKeeperConfig
@@ -23,7 +24,6 @@ from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.server.pending_requests import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.store import Store
-from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.fake_groups import FakeGroupBase
 
 T = TypeVar("T")

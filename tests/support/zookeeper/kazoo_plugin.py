@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from quorate.security.ca import CertificateAuthority
+from quorate.common.security.ca import CertificateAuthority
 from tests.support.e2e.cluster import Cluster, Node
 
 LOG_TAIL_LINES = 30

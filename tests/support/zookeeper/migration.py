@@ -15,9 +15,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     AUTH_XID,
     OPEN_ACL_UNSAFE,
     AclEntry,
@@ -32,6 +31,7 @@ from quorate.wire.zookeeper.protocol import (
     SetData,
     pack_multi,
 )
+from quorate.services.zookeeper.store.store import Store
 from tests.support.e2e.up_command import find_port_block
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR

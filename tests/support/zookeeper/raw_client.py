@@ -7,8 +7,8 @@ import hashlib
 import re
 import struct
 
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     REPLY_HEADER,
     REQUEST_HEADER,
     ConnectRequest,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.protocol import STAT, Check, Create, CreateTTL, Delete, SetACL, SetData, Stat
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import Result
-from quorate.wire.zookeeper.protocol import STAT, Check, Create, CreateTTL, Delete, SetACL, SetData, Stat
 
 PASSWORD = b"0123456789abcdef"
 SESSION = 0x1000

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from quorate.client.shared.config import tls_context
-from quorate.security.ca import CertificateAuthority
+from quorate.common.security.ca import CertificateAuthority
 from tests.support.event_loops import LoopFactory, run
 
 

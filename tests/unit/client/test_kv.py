@@ -152,7 +152,7 @@ def test_watch_and_get_raise_compacted(client: quorate.Client, address: str) -> 
         from random import Random
 
         from quorate.client.etcd.client import EtcdClient
-        from quorate.wire.etcd.etcd_pb2 import CompactionRequest
+        from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest
 
         async with EtcdClient([address], Random()) as etcd:
             await etcd.compact(CompactionRequest(revision=new))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.wire.etcd.etcd_pb2 import LeaseTimeToLiveRequest
+from quorate.net.wire.etcd.etcd_pb2 import LeaseTimeToLiveRequest
 from tests.support.client.recipe_helpers import revoke_session
 
 

@@ -1,1 +1,1 @@
-"""Unit tests for `quorate.textbook`."""
+"""Unit tests for `quorate.lab.textbook`."""

@@ -14,6 +14,8 @@ from typing import TypeVar
 
 import pytest
 
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_head
 from quorate.net.http1.messages import (
@@ -25,8 +27,6 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.runtime.scheduler import Scheduler
-from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
 OPTIONS = HttpOptions(max_connections=4, max_body_bytes=100_000, keep_alive_s=5.0)

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 import uvloop
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
 from tests.support.net.raw_grpc_clients import until
 
 HOST = "127.0.0.1"

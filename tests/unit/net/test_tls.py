@@ -15,15 +15,15 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.security.ca import CertificateAuthority
+from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, principal_of
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
-from quorate.security.ca import CertificateAuthority
-from quorate.security.certificate_identity import CertificateIdentity
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, principal_of
 from tests.support.event_loops import LoopFactory, run
 from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.raw_grpc_clients import until

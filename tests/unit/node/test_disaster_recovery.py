@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration, is_configuration
 from quorate.consensus.api.records import Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.api.replica import Persisted, Replica, ReplicaConfig, Role, Tick
@@ -28,7 +29,6 @@ from quorate.node.disaster_recovery import (
 )
 from quorate.node.replication.decode_check import load_snapshot
 from quorate.node.replication.messages import PayloadCodec
-from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import Store
 from quorate.storage.backup import DataDirNotEmptyError

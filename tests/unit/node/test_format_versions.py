@@ -6,16 +6,16 @@ import dataclasses
 
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
+from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.membership.peer_admission import PeerAdmission
-from quorate.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
 from quorate.services.membership.commands import Add
-from quorate.simulation.runtime.disk import SimulatedDisk
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.unit.node.replication.test_failover import make_client
 
 FORMATS = {
-    "quorate.runtime.format_version.NEWEST": f"identity.json has format {NEWEST}",
+    "quorate.common.runtime.format_version.NEWEST": f"identity.json has format {NEWEST}",
     "quorate.storage.wal.segments.FORMAT_VERSION": r"log/0+1\.segment has format 2",
     "quorate.consensus.raft.hard_state._VERSION": "the Raft hard state in the WAL has format 1",
     "quorate.consensus.zab.hard_state._VERSION": "the ZAB hard state in the WAL has format 1",
@@ -59,8 +59,8 @@ def test_unknown_format_is_named_in_the_error_and_no_file_changes(monkeypatch: p
     assert len([path for path in before if path.startswith("snapshots/")]) == 2
     for constant, message in FORMATS.items():
         with monkeypatch.context() as release:
-            if constant == "quorate.runtime.format_version.NEWEST":
-                release.setattr("quorate.runtime.format_version.OLDEST", NEWEST + 1)
+            if constant == "quorate.common.runtime.format_version.NEWEST":
+                release.setattr("quorate.common.runtime.format_version.OLDEST", NEWEST + 1)
             release.setattr(constant, (NEWEST + 1,) if constant.endswith("VERSIONS") else NEWEST + 1)
             cluster.start(0)
             cluster.pass_time(1)

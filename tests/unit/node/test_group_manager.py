@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from quorate.consensus.api.replica import Message, Role
+from quorate.lab.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -26,7 +27,6 @@ from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, D
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog

@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
 from quorate.node.config.config import load_config
 from quorate.node.main import EXIT_BAD_CONFIG, run_until_stopped
 from quorate.node.replication.snapshot_header import SnapshotHeader
-from quorate.runtime.format_version import NEWEST
 from quorate.services import registry
 from quorate.storage.datadir.atomic_rename import encode_with_checksum, replace_file
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity

@@ -21,13 +21,13 @@ from pydantic import AfterValidator, AliasPath, AwareDatetime, BaseModel, Config
 import quorate
 from quorate import crdt
 from quorate.client.shared.values import encode_value, from_json_value
+from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import RemoteFunction, decode_custom_type, object_type_of
 from quorate.objects.model.schema import incompatible_changes, schema_of
 from quorate.objects.protocol.messages import ObjectName
-from quorate.serialization.type_codecs import SerializationError
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQuery
 from tests.support.objects_cluster import Cluster
 

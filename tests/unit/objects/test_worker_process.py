@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from quorate.common.runtime.log_config import LogConfig
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.messages import (
     BatchResult,
@@ -24,7 +25,6 @@ from quorate.objects.protocol.messages import (
     RunTransaction,
     TransactionResult,
 )
-from quorate.runtime.log_config import LogConfig
 from quorate.services.objects.workers import supervisor
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess

@@ -13,20 +13,14 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper.errors import NoNode, ZooKeeperError
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import Request, text_response
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
-from quorate.services.api import FrontendConfig
-from quorate.services.etcd.common.config import EtcdConfig
-from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
-from quorate.services.objects.audit import with_audit_log
-from quorate.services.objects.config import ObjectsConfig
-from quorate.services.objects.http import HttpListener
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     AclEntry,
@@ -37,6 +31,12 @@ from quorate.wire.zookeeper.protocol import (
     PathAndWatch,
     pack_multi,
 )
+from quorate.services.api import FrontendConfig
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.http.audit import with_audit_log
+from quorate.services.objects.http.listener import HttpListener
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient

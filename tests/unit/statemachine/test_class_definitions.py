@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.errors import InvalidCommand, StateMachineFailed
-from quorate.runtime.format_version import UnknownFormatError
 from quorate.statemachine.store import CommandFailure, MachineDefinition, StateMachineStore, run_query
 from tests.support.sample_state_machine import SoldOut, Stock
 
@@ -366,7 +366,9 @@ def test_snapshot_is_verified_before_its_last_chunk(monkeypatch: pytest.MonkeyPa
     apply_command(store, Stock.add, "apples")
     chunks = iter(store.snapshot())
     next(chunks)
-    monkeypatch.setattr("quorate.serialization.type_codecs.DictCodec.decode_items", lambda self, plain, container: {})
+    monkeypatch.setattr(
+        "quorate.common.serialization.type_codecs.DictCodec.decode_items", lambda self, plain, container: {}
+    )
     with pytest.raises(
         StateMachineFailed, match="the state of Stock cannot be serialized: `items` would be decoded as"
     ):

@@ -18,9 +18,9 @@ from typing import Any, cast
 import pytest
 
 import quorate
+from quorate.common.security.ca import CertificateAuthority
 from quorate.node.node import Node
 from quorate.node.replication.snapshotter import CorruptDataError
-from quorate.security.ca import CertificateAuthority
 from quorate.services.api import ReadInfo, ReadOptions
 from quorate.statemachine.frontend import InProcessFrontend
 from tests.support.fixtures.peer_addresses import Peers

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 import quorate
-from quorate.checking.history import Operation
-from quorate.simulation.user import ClientWorld, CommandClient, Simulate
+from quorate.lab.checking.history import Operation
+from quorate.lab.simulation.user import ClientWorld, CommandClient, Simulate
 from tests.support.marks import thorough
 from tests.support.sample_state_machine import SoldOut, Stock
 from tests.support.simulation.user_code import Failed

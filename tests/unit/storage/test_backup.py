@@ -10,8 +10,8 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.runtime.format_version import UnknownFormatError
-from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.backup import (
     CHUNK_BYTES,
     BackupEncoder,

@@ -10,8 +10,8 @@ import pytest
 
 import quorate
 from quorate.client.etcd.client import EtcdClient
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.testing import CapturedRequest
-from quorate.wire.etcd import etcd_pb2 as pb
 
 URL = "https://example.com/hook"
 

@@ -23,9 +23,9 @@ from kazoo.client import KazooClient, KazooState
 import quorate
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.consul_http import call_consul
 
 TIMEOUT_S = 30

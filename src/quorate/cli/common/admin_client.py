@@ -19,12 +19,12 @@ import h11
 import msgspec
 
 from quorate.cli.common.credentials import Credentials
+from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection
 from quorate.node.admin.legacy_status import from_legacy
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
 from quorate.objects.protocol.task_info import TaskPage
-from quorate.security.principal import principal_of
 from quorate.services.etcd.common.config import ADMIN_METHOD
 
 MAX_RESPONSE_BYTES = 8 << 20

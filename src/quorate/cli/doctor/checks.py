@@ -23,9 +23,9 @@ from quorate.cli.common.exposure_check import (
 )
 from quorate.cli.common.tables import format_bytes
 from quorate.cli.doctor.survey import Survey
+from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.node.config.config import StorageConfig
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
-from quorate.security.certificate_identity import EXPIRY_WARNING_S
 
 EXPIRY_FAILURE_S = 14 * 86_400
 """The alert `QuorateCertificateExpiring` has the same threshold."""

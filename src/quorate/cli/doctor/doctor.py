@@ -77,7 +77,7 @@ def _own_expiries(credentials: Credentials) -> dict[str, list[float]]:
     expiries_s: dict[str, list[float]] = {}
     for option, path in (("--cert", credentials.cert_file), ("--ca", credentials.ca_file)):
         if path is not None:
-            from quorate.security.ca import CertificateError, read_expiries  # slow to import
+            from quorate.common.security.ca import CertificateError, read_expiries  # slow to import
 
             try:
                 expiries_s[option] = read_expiries(path)

@@ -20,9 +20,7 @@ from quorate.cli.common.plots import html_page, inline_svg, render_figure, requi
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.lab.availability_graph import GraphSpec, parse_graph_options
-from quorate.node.config.config import MAX_MEMBERS
-from quorate.node.config.protocols import PROTOCOL_NAMES
-from quorate.textbook.availability import (
+from quorate.lab.textbook.availability import (
     AvailabilityError,
     DirectLinkModel,
     Graph,
@@ -36,11 +34,13 @@ from quorate.textbook.availability import (
     textbook_unavailability,
     unavailability,
 )
+from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.protocols import PROTOCOL_NAMES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from quorate.simulation.runner.availability import FailureState
+    from quorate.lab.simulation.runner.availability import FailureState
 
 MAX_MISMATCHES_SHOWN = 10
 """The maximum number of states to list in which the simulation disagrees with the model."""
@@ -54,9 +54,9 @@ def compare_with_simulation(
     `failure_probability` is the model's probability that no coordinator reaches a majority over direct links.
     """
     # Imported lazily, because only --simulate needs the simulator.
+    from quorate.lab.simulation.runner.availability import is_available, sample_states
+    from quorate.lab.simulation.runtime.gc_control import isolated_run
     from quorate.services.zookeeper.service import ZOOKEEPER
-    from quorate.simulation.runner.availability import is_available, sample_states
-    from quorate.simulation.runtime.gc_control import isolated_run
 
     decided_count = 0
     mismatches: list[FailureState] = []

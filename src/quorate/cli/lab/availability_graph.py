@@ -7,7 +7,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from quorate.textbook.availability import AvailabilityError, Graph, Link, check_probability, check_size, complete_links
+from quorate.lab.textbook.availability import (
+    AvailabilityError,
+    Graph,
+    Link,
+    check_probability,
+    check_size,
+    complete_links,
+)
 
 DEFAULT_NODES = 5
 DEFAULT_FAILURE = 0.01

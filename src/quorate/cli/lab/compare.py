@@ -137,10 +137,10 @@ def compare(
     )
     from quorate.cli.lab.compare_report import REPORT_FILE, results_to_json, write_report
     from quorate.cli.lab.compare_tables import build_sections, format_introduction
-    from quorate.comparison.commits import CommitWorkload
-    from quorate.comparison.jobs import ComparisonOptions, TaskFailedError
-    from quorate.comparison.jobs import compare as compare_simulated
-    from quorate.comparison.profiles import parse_variant
+    from quorate.lab.comparison.commits import CommitWorkload
+    from quorate.lab.comparison.jobs import ComparisonOptions, TaskFailedError
+    from quorate.lab.comparison.jobs import compare as compare_simulated
+    from quorate.lab.comparison.profiles import parse_variant
 
     if output is not None:
         require_matplotlib()

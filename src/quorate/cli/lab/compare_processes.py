@@ -24,10 +24,10 @@ from typing import Final
 from quorate.cli.common.admin_client import ANONYMOUS, AdminRequestError, NodeStatus, fetch_status
 from quorate.cli.common.cluster_dir import write_node_config
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
-from quorate.comparison.commits import WRITERS, Latencies, summarize_latencies
-from quorate.comparison.jobs import ComparisonOptions
-from quorate.comparison.profiles import parse_variant
-from quorate.comparison.testbed import put_request, range_request
+from quorate.lab.comparison.commits import WRITERS, Latencies, summarize_latencies
+from quorate.lab.comparison.jobs import ComparisonOptions
+from quorate.lab.comparison.profiles import parse_variant
+from quorate.lab.comparison.testbed import put_request, range_request
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError, NotSentError
 from quorate.node.config.address import Address

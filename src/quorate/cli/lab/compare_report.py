@@ -13,10 +13,10 @@ from quorate.cli.common.errors import CommandError
 from quorate.cli.common.plots import html_page, inline_svg, render_figure
 from quorate.cli.lab.compare_processes import RealBenchmarkResults
 from quorate.cli.lab.compare_tables import ReportSection, build_sections, format_introduction, variant_titles
-from quorate.comparison.commits import CommitBenchmarkResult
-from quorate.comparison.crashes import CrashType
-from quorate.comparison.jobs import ComparisonOptions, ComparisonResults
-from quorate.comparison.profiles import PROFILES
+from quorate.lab.comparison.commits import CommitBenchmarkResult
+from quorate.lab.comparison.crashes import CrashType
+from quorate.lab.comparison.jobs import ComparisonOptions, ComparisonResults
+from quorate.lab.comparison.profiles import PROFILES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 from quorate.cli.common.tables import render_table
 from quorate.cli.lab.compare_processes import RealBenchmarkResults
-from quorate.comparison.commits import CommitBenchmarkResult, Latencies
-from quorate.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverResult, mean
-from quorate.comparison.jobs import ComparisonOptions, ComparisonResults
-from quorate.comparison.objects import LEVELS, WRITE_DURATION_S, WRITE_TIMEOUT_S, LevelResult, ObjectsResult
-from quorate.comparison.partitions import PartitionResult, SideResult
-from quorate.comparison.profiles import PROFILES, STEPS, parse_variant
+from quorate.lab.comparison.commits import CommitBenchmarkResult, Latencies
+from quorate.lab.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverResult, mean
+from quorate.lab.comparison.jobs import ComparisonOptions, ComparisonResults
+from quorate.lab.comparison.objects import LEVELS, WRITE_DURATION_S, WRITE_TIMEOUT_S, LevelResult, ObjectsResult
+from quorate.lab.comparison.partitions import PartitionResult, SideResult
+from quorate.lab.comparison.profiles import PROFILES, STEPS, parse_variant
 
 WIDTH = 118
 STEP_ROUND_TRIP_MS = 2000 * STEPS.same_site_s[0]

@@ -12,8 +12,8 @@ import click
 
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import supports_unicode
-from quorate.demos.api import DEMO_NAMES, load_demo
-from quorate.simulation.tracing.diagram_text import render_demo_text
+from quorate.lab.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.simulation.tracing.diagram_text import render_demo_text
 
 DEFAULT_WIDTH = 120
 MAX_PROSE_WIDTH = 100

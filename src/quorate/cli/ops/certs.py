@@ -12,7 +12,7 @@ from click.decorators import FC
 
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.tables import render_table
-from quorate.security.ca import (
+from quorate.common.security.ca import (
     CA_FILE_STEM,
     CRL_FILE,
     CertificateAuthority,
@@ -22,8 +22,8 @@ from quorate.security.ca import (
     list_certificates,
     load_certificate,
 )
-from quorate.security.certificate_identity import EXPIRY_WARNING_S, IDENTITY_KINDS, IdentityKind
-from quorate.security.revocation import RevocationList, RevocationListError, format_serial, parse_serial
+from quorate.common.security.certificate_identity import EXPIRY_WARNING_S, IDENTITY_KINDS, IdentityKind
+from quorate.common.security.revocation import RevocationList, RevocationListError, format_serial, parse_serial
 
 DEFAULT_CERTS_DIR = Path("quorate-certs")
 CA_VALIDITY_DAYS = 3650

@@ -7,8 +7,8 @@ import time
 import click
 
 from quorate.cli.common.errors import CommandError, UnavailableError
-from quorate.compilation.build import CompilationError, MissingToolsError, build
-from quorate.compilation.finder import NODE, SIMULATOR, BuildState, build_state
+from quorate.common.compilation.build import CompilationError, MissingToolsError, build
+from quorate.common.compilation.finder import NODE, SIMULATOR, BuildState, build_state
 
 EPILOG = """\b
 Examples:

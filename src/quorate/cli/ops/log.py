@@ -12,8 +12,8 @@ import click
 
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError
 from quorate.cli.common.tables import format_bytes
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.protocols import strip_quorum_sizes
-from quorate.runtime.format_version import UnknownFormatError
 
 if TYPE_CHECKING:
     from quorate.storage.disk.posix import PosixDisk

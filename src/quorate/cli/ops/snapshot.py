@@ -305,7 +305,7 @@ def backup_to_dict(info: BackupInfo) -> dict[str, object]:
 
 def _members_of(info: BackupInfo) -> ClusterStore:
     """Return the cluster group's state in the header. It only labels the output, so it is empty if unreadable."""
-    from quorate.runtime.format_version import UnknownFormatError
+    from quorate.common.runtime.format_version import UnknownFormatError
     from quorate.services.membership.store import ClusterStore
 
     try:

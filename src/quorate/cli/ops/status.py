@@ -30,8 +30,8 @@ from quorate.cli.common.exposure_check import (
     weaker_listener_warnings,
 )
 from quorate.cli.common.tables import format_bytes, render_table
+from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
-from quorate.security.certificate_identity import EXPIRY_WARNING_S
 
 EPILOG = """\b
 Examples:

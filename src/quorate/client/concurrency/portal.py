@@ -14,8 +14,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
+from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import ClientClosed, LockLost
-from quorate.runtime.loop_thread import LoopThread
 
 R = TypeVar("R")
 CANCEL_TIMEOUT_S: Final = 5.0

@@ -13,8 +13,8 @@ from weakref import WeakSet
 
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import AuthenticateRequest, AuthenticateResponse
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import AuthenticateRequest, AuthenticateResponse
 
 PATH: Final = "/etcdserverpb.Auth/Authenticate"
 _TOKEN_ERRORS: Final = frozenset(

@@ -36,8 +36,8 @@ from quorate.client.etcd.keepalive import KeepAliveStream
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError, NotSentError
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
@@ -63,7 +63,7 @@ from quorate.wire.etcd.etcd_pb2 import (
 if TYPE_CHECKING:
     import ssl
 
-    from quorate.runtime.random_source import RandomSource
+    from quorate.common.runtime.random_source import RandomSource
 
 M = TypeVar("M", bound=Message)
 Q = TypeVar("Q")
@@ -119,7 +119,7 @@ class _Connection:
 class EtcdClient:
     """An asyncio client for the etcd v3 gRPC API, with failover between members and resumable watches.
 
-    Requests and responses are etcd's protobuf messages, defined in `quorate.wire.etcd.etcd_pb2`. A call that fails
+    Requests and responses are etcd's protobuf messages, defined in `quorate.net.wire.etcd.etcd_pb2`. A call that fails
     raises `NotExecuted`, which carries etcd's error if a member rejected the request, or `OutcomeUnknown`.
 
     Example:

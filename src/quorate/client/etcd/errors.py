@@ -18,7 +18,7 @@ from typing import Final
 
 from quorate import errors
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
-from quorate.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.errors import EtcdError
 
 
 class EtcdClientError(errors.QuorateError):

@@ -9,7 +9,7 @@ from typing import Final
 from quorate.client.etcd.errors import OutcomeUnknown
 from quorate.client.etcd.watch import REQUIRE_LEADER
 from quorate.net.grpc.client.channel import Channel, ClientStream
-from quorate.wire.etcd.etcd_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
+from quorate.net.wire.etcd.etcd_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
 
 PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 

@@ -11,9 +11,9 @@ from quorate.client.etcd.auth import Authenticator, may_be_token_error
 from quorate.client.etcd.errors import ClientClosed
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError
-from quorate.wire.etcd import copying
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd import copying
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
     WatchCancelRequest,
     WatchCreateRequest,
     WatchProgressRequest,

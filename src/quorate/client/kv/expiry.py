@@ -21,8 +21,8 @@ from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import SESSION_TTL_S, ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.errors import OutcomeUnknown, Unavailable
-from quorate.wire.etcd import copying
-from quorate.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp
+from quorate.net.wire.etcd import copying
+from quorate.net.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""

@@ -21,9 +21,9 @@ from quorate.client.shared.config import (
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
 from quorate.errors import Compacted, Conflict
-from quorate.wire.etcd import copying
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd import copying
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     PutRequest,

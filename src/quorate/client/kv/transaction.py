@@ -10,7 +10,7 @@ from quorate.client.kv.lease import LeaseLike
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, decode_key, encode_key, encode_value
 from quorate.errors import Conflict, LockLost
-from quorate.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 
 class LockLike(Protocol):

@@ -11,7 +11,7 @@ from quorate.client.shared.values import Change, Entry, decode_key, prefix_range
 from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.client.shared.watch_recovery import CheckedWatch
 from quorate.errors import Refused, Unavailable
-from quorate.wire.etcd.etcd_pb2 import Event, WatchCreateRequest
+from quorate.net.wire.etcd.etcd_pb2 import Event, WatchCreateRequest
 
 
 class AsyncWatch:

@@ -15,7 +15,7 @@ from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.prefix_cache import wait_for_prefix
 from quorate.errors import NotAcquired
-from quorate.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RequestOp
+from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RequestOp
 
 
 class AsyncBarrier:

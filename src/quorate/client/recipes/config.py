@@ -39,7 +39,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.prefix_cache import watch_prefix
 from quorate.client.shared.values import decode_key, to_json_value
 from quorate.errors import QuorateError
-from quorate.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
 
 LOG: Final = logging.getLogger("quorate.client.config")
 RETRY_DELAY_S: Final = 0.5

@@ -20,7 +20,7 @@ from quorate.client.recipes.wait_queue import recipe_key
 from quorate.client.shared.cas_loop import CasLoop
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import decode_key
-from quorate.wire.etcd.etcd_pb2 import RangeRequest
+from quorate.net.wire.etcd.etcd_pb2 import RangeRequest
 
 
 class AsyncCounter:

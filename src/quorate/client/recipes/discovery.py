@@ -34,7 +34,7 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
 from quorate.errors import ClientClosed, NotAcquired, QuorateError, Refused
-from quorate.wire.etcd.etcd_pb2 import RangeRequest
+from quorate.net.wire.etcd.etcd_pb2 import RangeRequest
 
 LOG: Final = logging.getLogger("quorate.client.services")
 RETRY_DELAY_S: Final = 0.2

@@ -32,7 +32,7 @@ from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_pref
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, encode_value
 from quorate.errors import NotAcquired
-from quorate.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
+from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 ROUND_KEY: Final = b"round"
 

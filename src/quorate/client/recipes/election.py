@@ -28,7 +28,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.prefix_cache import watch_prefix
 from quorate.client.shared.values import Value, decode_key, encode_value
 from quorate.errors import LeadershipLost
-from quorate.wire.etcd.etcd_pb2 import KeyValue
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,9 +36,9 @@ from quorate.client.kv.expiry import Duration, to_seconds
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
+from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import ClientClosed, LockLost, QuorateError
-from quorate.runtime.random_source import RandomSource
-from quorate.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
+from quorate.net.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("quorate.client.queue")

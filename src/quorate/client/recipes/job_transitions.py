@@ -20,7 +20,7 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import SESSIONS_PREFIX
 from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.errors import Refused, Unavailable
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.etcd_pb2 import (
     Compare,
     KeyValue,
     PutRequest,

@@ -36,7 +36,7 @@ from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key
 from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.errors import ClientClosed, LockLost, NotAcquired, Refused
-from quorate.wire.etcd.etcd_pb2 import KeyValue
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 P = ParamSpec("P")
 R = TypeVar("R")

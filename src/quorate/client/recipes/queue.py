@@ -65,7 +65,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import decode_key, encode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
-from quorate.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_PRIORITY: Final = 99

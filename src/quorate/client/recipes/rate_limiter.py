@@ -32,7 +32,7 @@ from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.cas_loop import CasLoop
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import CommitResult
-from quorate.wire.etcd.etcd_pb2 import Compare, PutRequest, RequestOp
+from quorate.net.wire.etcd.etcd_pb2 import Compare, PutRequest, RequestOp
 
 LIMITERS_PREFIX: Final = b"quorate/limits/"
 BUCKETS_PER_WINDOW: Final = 20

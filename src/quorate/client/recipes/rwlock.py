@@ -20,7 +20,7 @@ from quorate.client.concurrency.sync_wrapper import SyncWrapper, wrapping
 from quorate.client.recipes.lock_base import AsyncBaseLock, BaseLock
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
-from quorate.wire.etcd.etcd_pb2 import KeyValue
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 READ_TAG: Final = b"read."
 WRITE_TAG: Final = b"write."

@@ -23,8 +23,8 @@ from quorate.client.shared.session import Session
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed
 from quorate.client.shared.watch_recovery import wait_for_deletions
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     KeyValue,

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import CommitResult
-from quorate.wire.etcd.etcd_pb2 import Compare, PutRequest, RangeRequest, RequestOp
+from quorate.net.wire.etcd.etcd_pb2 import Compare, PutRequest, RangeRequest, RequestOp
 
 R = TypeVar("R")
 Update: TypeAlias = Callable[[bytes], tuple[bytes, R]]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict
 from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
 
 if TYPE_CHECKING:
-    from quorate.runtime.random_source import RandomSource
+    from quorate.common.runtime.random_source import RandomSource
 
 DEFAULT_PORT: Final = 2379
 LOCAL_CLUSTER: Final = ("127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381")

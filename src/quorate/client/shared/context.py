@@ -16,7 +16,7 @@ from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.client.shared.session import SessionPool
 from quorate.client.shared.telemetry import make_client
 from quorate.errors import OutcomeUnknown
-from quorate.wire.etcd.etcd_pb2 import Compare, RequestOp
+from quorate.net.wire.etcd.etcd_pb2 import Compare, RequestOp
 
 S = TypeVar("S")
 SESSION_TTL_S: Final = 10.0

@@ -19,8 +19,16 @@ from typing import Final
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import NotExecuted, OutcomeUnknown
 from quorate.errors import QuorateError
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import Compare, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
+    Compare,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    ResponseOp,
+    TxnRequest,
+    TxnResponse,
+)
 
 RETRY_DELAY_S: Final = 0.05
 _FENCED: Final = b""

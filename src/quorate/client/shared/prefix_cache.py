@@ -14,9 +14,9 @@ from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.client.shared.watch_recovery import RETRY_DELAY_S, CheckedWatch, read_with_retries
 from quorate.errors import Compacted
-from quorate.wire.etcd import copying
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import Event, KeyValue, RangeRequest, WatchCreateRequest
+from quorate.net.wire.etcd import copying
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import Event, KeyValue, RangeRequest, WatchCreateRequest
 
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 

@@ -23,7 +23,7 @@ from quorate.client.etcd.errors import ClientClosed, EtcdClientError, NotExecute
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter, SessionEnded
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.watch_recovery import read_with_retries, wait_for_deletions
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.etcd_pb2 import (
     DeleteRangeRequest,
     LeaseGrantRequest,
     LeaseRevokeRequest,

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, TypeAlias, TypeVar, overload
 
-from quorate.wire.etcd.etcd_pb2 import KeyValue
+from quorate.net.wire.etcd.etcd_pb2 import KeyValue
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes

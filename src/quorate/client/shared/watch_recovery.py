@@ -17,7 +17,13 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import ClientClosed, EtcdClientError
 from quorate.client.shared.values import decode_key
 from quorate.errors import Compacted
-from quorate.wire.etcd.etcd_pb2 import RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchResponse
+from quorate.net.wire.etcd.etcd_pb2 import (
+    RangeRequest,
+    RangeResponse,
+    ResponseHeader,
+    WatchCreateRequest,
+    WatchResponse,
+)
 
 LOG: Final = getLogger("quorate.client")
 RETRY_DELAY_S: Final = 0.2

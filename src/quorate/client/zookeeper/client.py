@@ -32,10 +32,10 @@ from quorate.client.zookeeper.errors import (
     error_for,
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
-from quorate.runtime.random_source import RandomSource
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.random_source import RandomSource
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     AUTH_XID,
     OPEN_ACL_UNSAFE,
     AclEntry,

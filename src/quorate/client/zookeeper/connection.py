@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from quorate.client.zookeeper.errors import ConnectionLoss
-from quorate.runtime.framing import FrameDecoder, FrameError, with_length
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.framing import FrameDecoder, FrameError, with_length
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.net.wire.zookeeper.protocol import (
     NOTIFICATION_XID,
     PING_XID,
     REPLY_HEADER,

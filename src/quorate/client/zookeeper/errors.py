@@ -11,8 +11,8 @@ from types import MappingProxyType
 from typing import ClassVar, Final
 
 from quorate import errors
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import MultiResult
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import MultiResult
 
 
 class ZooKeeperError(Exception):

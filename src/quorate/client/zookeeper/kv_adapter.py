@@ -20,7 +20,7 @@ from quorate.client.zookeeper.errors import BadVersion, NodeExists, NoNode, tran
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
 from quorate.errors import Refused
-from quorate.wire.zookeeper.protocol import Stat
+from quorate.net.wire.zookeeper.protocol import Stat
 
 SCHEME: Final = "zookeeper://"
 LOCAL_CLUSTER: Final = ("127.0.0.1:2181", "127.0.0.1:2182", "127.0.0.1:2183")

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import NoNode, SessionExpired
 from quorate.client.zookeeper.watches import WatchEvent
-from quorate.wire.zookeeper.protocol import EventType, Stat
+from quorate.net.wire.zookeeper.protocol import EventType, Stat
 
 ZnodeChange: TypeAlias = tuple[str, bytes, Stat | None]
 """A znode's path, data and stat. The stat is `None` if the znode was deleted."""

@@ -8,8 +8,8 @@ from typing import ClassVar, Final, TypeAlias
 
 import msgspec
 
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import EventType, Op, SetWatches
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import EventType, Op, SetWatches
 
 
 class WatchEvent(msgspec.Struct, frozen=True):

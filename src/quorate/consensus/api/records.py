@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from quorate.runtime import format_version
+from quorate.common.runtime import format_version
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -24,9 +24,9 @@ from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import Entry, Record, RecoveredState
-from quorate.runtime.random_source import RandomSource
 
 NodeId: TypeAlias = int
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
 from quorate.consensus.api.quorums import Quorum
 from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry, TruncateFrom
@@ -12,7 +13,6 @@ from quorate.consensus.api.replica import Effects, ReplicaConfig
 from quorate.consensus.common.config_history import ConfigHistory
 from quorate.consensus.common.log import Log
 from quorate.consensus.common.state import ReplicaState
-from quorate.runtime.random_source import RandomSource
 
 
 class LogState(ReplicaState):

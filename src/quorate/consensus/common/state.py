@@ -14,6 +14,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import TypeAlias
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.quorums import PhasedQuorum
 from quorate.consensus.api.records import CompactedThrough, RecoveredState
@@ -21,7 +22,6 @@ from quorate.consensus.api.replica import Effects, InstallSnapshot, Message, Nod
 from quorate.consensus.common.config_history import recover_config_history
 from quorate.consensus.common.election_timeout import AdaptiveElectionTimeout
 from quorate.consensus.common.log import MemoryLog
-from quorate.runtime.random_source import RandomSource
 
 QuorumFactory: TypeAlias = Callable[[Configuration], PhasedQuorum]
 

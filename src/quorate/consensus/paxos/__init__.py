@@ -138,6 +138,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.quorums import EmptyQuorum, FlexibleQuorum, PhasedQuorum
 from quorate.consensus.api.records import RecoveredState
@@ -147,7 +148,6 @@ from quorate.consensus.paxos.ballots import describe_ballot
 from quorate.consensus.paxos.hard_state import hard_state_for_term, term_of
 from quorate.consensus.paxos.messages import AnyMessage
 from quorate.consensus.paxos.replica import PaxosReplica
-from quorate.runtime.random_source import RandomSource
 
 PROTOCOL = ConsensusProtocol(
     name="paxos",

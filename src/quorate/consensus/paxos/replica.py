@@ -16,6 +16,7 @@ A pre-candidate is a `Candidate` with `pre_vote` set. The transitions that Multi
 
 from __future__ import annotations
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
@@ -42,7 +43,6 @@ from quorate.consensus.paxos.messages import (
     is_valid,
 )
 from quorate.consensus.paxos.state import PaxosState
-from quorate.runtime.random_source import RandomSource
 
 
 class PaxosReplica(PreVoteReplica[PaxosState]):

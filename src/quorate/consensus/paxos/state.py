@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
 from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry, SaveState
 from quorate.consensus.api.replica import Effects, Message, NodeId, ReplicaConfig, Send
@@ -19,7 +20,6 @@ from quorate.consensus.paxos.ballots import make_ballot, round_of
 from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_state
 from quorate.consensus.paxos.messages import Accepted
 from quorate.consensus.paxos.slots import SlotLog
-from quorate.runtime.random_source import RandomSource
 
 CHECKPOINT_SLOTS: Final = 1024
 CHECKPOINT_BYTES: Final = 1 << 20

@@ -16,6 +16,7 @@ A pre-candidate is a `Candidate` with `pre_vote` set. The transitions that Raft 
 
 from __future__ import annotations
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
 from quorate.consensus.common.pre_vote import PreVoteReplica
@@ -36,7 +37,6 @@ from quorate.consensus.raft.messages import (
     is_valid,
 )
 from quorate.consensus.raft.state import RaftState
-from quorate.runtime.random_source import RandomSource
 
 
 class RaftReplica(PreVoteReplica[RaftState]):

@@ -7,13 +7,13 @@ that it reveals is durable.
 
 from __future__ import annotations
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import Message, NodeId, ReplicaConfig, Send
 from quorate.consensus.common.log_state import LogState
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.consensus.raft.hard_state import decode_hard_state, encode_hard_state
 from quorate.consensus.raft.messages import AppendEntriesResponse
-from quorate.runtime.random_source import RandomSource
 
 
 class RaftState(LogState):

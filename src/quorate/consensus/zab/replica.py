@@ -15,6 +15,7 @@ epoch.
 
 from __future__ import annotations
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import NodeId, Receive, ReplicaConfig
 from quorate.consensus.common.base_replica import BaseReplica
@@ -44,7 +45,6 @@ from quorate.consensus.zab.messages import (
     is_valid,
 )
 from quorate.consensus.zab.state import ZabState
-from quorate.runtime.random_source import RandomSource
 
 
 class ZabReplica(BaseReplica[ZabState]):

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import Message, NodeId, ReplicaConfig, Send
 from quorate.consensus.common.log_state import LogState
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.consensus.zab.hard_state import HardState, decode_hard_state, encode_hard_state
 from quorate.consensus.zab.messages import Ack, AckEpoch, FollowerInfo, Vote
-from quorate.runtime.random_source import RandomSource
 
 DEPRIORITIZED_ROUNDS: Final = 2
 """The number of election rounds for which a server stays deprioritized. A round takes one to two election timeouts."""

@@ -21,10 +21,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
+from quorate.common.security.principal import Principal
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.server.connection_budget import ConnectionShare
-from quorate.security.principal import Principal
 
 
 class Call(Protocol):

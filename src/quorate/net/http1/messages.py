@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate.security.principal import ANONYMOUS, Principal
+from quorate.common.security.principal import ANONYMOUS, Principal
 
 HEALTH_CHECK_HEADER: Final = "quorate-health-check"
 """Marks the requests of Consul health checks. A Consul client chooses their content, but they come from a node's own

@@ -18,6 +18,9 @@ from typing import Final, cast
 
 import h11
 
+from quorate.common.runtime.memory import BUFFERS, MemoryBudget
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_simple_response
 from quorate.net.http1.messages import (
     CONNECTION_CLOSE,
@@ -38,9 +41,6 @@ from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
-from quorate.runtime.memory import BUFFERS, MemoryBudget
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.security.principal import ANONYMOUS, Principal, principal_of
 
 _log = logging.getLogger(__name__)
 

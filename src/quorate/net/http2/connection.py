@@ -17,6 +17,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 
+from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.net.http2 import frames, settings
 from quorate.net.http2.errors import ErrorCode, ProtocolError
 from quorate.net.http2.events import (
@@ -38,7 +39,6 @@ from quorate.net.http2.flow_control import FrameSender, ResponseTemplate, Stream
 from quorate.net.http2.frame_reader import FrameReader, content_bounds
 from quorate.net.http2.headers import HeaderBlockDecoder, Headers
 from quorate.net.http2.limits import Http2Limits
-from quorate.runtime.token_bucket import TokenBucket
 
 _CONTROL_TOKENS_PER_DATA_FRAME = 4
 """Control frames that the peer may send per DATA frame that it receives: two WINDOW_UPDATEs, a bandwidth-probing PING

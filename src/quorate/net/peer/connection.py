@@ -8,8 +8,8 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
+from quorate.common.runtime.framing import HEADER_BYTES, FrameDecoder, FrameError
 from quorate.net.peer.handshake_messages import HandshakeError
-from quorate.runtime.framing import HEADER_BYTES, FrameDecoder, FrameError
 
 MAX_HANDSHAKE_FRAME_BYTES = 4096
 HANDSHAKE_TIMEOUT_S = 5.0

@@ -12,13 +12,13 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from quorate.common.runtime.framing import FrameEncoder
+from quorate.common.security.principal import Principal, principal_of
 from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, MAX_HANDSHAKE_FRAME_BYTES, read_frame
 from quorate.net.peer.handshake import Handshake, NodeTls
 from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello
 from quorate.net.peer.shared_secret_auth import AuthRequest, AuthResponse, ClientAuthenticator
 from quorate.net.tls.credentials import TlsContext
-from quorate.runtime.framing import FrameEncoder
-from quorate.security.principal import Principal, principal_of
 
 T = TypeVar("T")
 

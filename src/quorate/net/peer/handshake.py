@@ -26,6 +26,8 @@ from typing import Final, Protocol
 import msgspec
 
 from quorate._version import __version__
+from quorate.common.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST, UNVERSIONED
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport
 from quorate.net.peer.handshake_messages import (
     ANY_NODE,
     LEGACY_SERVICES,
@@ -39,8 +41,6 @@ from quorate.net.peer.handshake_messages import (
 )
 from quorate.net.peer.shared_secret_auth import SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
-from quorate.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST, UNVERSIONED
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, Transport
 from quorate.storage.datadir.metadata import is_incarnation
 
 WIRE_VERSION: Final = 4

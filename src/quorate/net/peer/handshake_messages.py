@@ -10,7 +10,7 @@ from typing import Final, Self
 
 import msgspec
 
-from quorate.runtime.format_version import UNVERSIONED
+from quorate.common.runtime.format_version import UNVERSIONED
 
 LEGACY_SERVICES: Final = ("zookeeper",)
 """The services assumed for a node that names none, because its release supported only ZooKeeper."""
@@ -72,7 +72,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     services: tuple[str, ...] = LEGACY_SERVICES
     """The services that the node provides, which must be identical on all nodes."""
     formats: tuple[int, int] = (UNVERSIONED, UNVERSIONED)
-    """The oldest and newest formats that the sender can read (see `quorate.runtime.format_version`)."""
+    """The oldest and newest formats that the sender can read (see `quorate.common.runtime.format_version`)."""
     is_replacement: bool = msgspec.field(default=False, name="renews")
     """Whether this connection replaces an established one, which means that the sender has stayed up."""
     format: int = UNVERSIONED

@@ -7,6 +7,9 @@ import logging
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder
+from quorate.common.runtime.log_throttle import RejectionLogThrottle
+from quorate.common.security.principal import ANONYMOUS, principal_of
 from quorate.net.listener import Listener
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
@@ -19,9 +22,6 @@ from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError, Hello, HelloReject, NodeInfo
 from quorate.net.peer.shared_secret_auth import AuthChallenge, ServerAuthenticator
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.framing import KEEP_ALIVE, FrameEncoder
-from quorate.runtime.log_throttle import RejectionLogThrottle
-from quorate.security.principal import ANONYMOUS, principal_of
 
 _log = logging.getLogger(__name__)
 

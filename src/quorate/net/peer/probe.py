@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+from quorate.common.runtime.framing import FrameError
+from quorate.common.security.principal import principal_of
 from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake import Handshake, parse_probe_reply
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError, NodeInfo
-from quorate.runtime.framing import FrameError
-from quorate.security.principal import principal_of
 
 
 async def probe(address: tuple[str, int], handshake: Handshake, timeout_s: float) -> NodeInfo:

@@ -22,12 +22,12 @@ from typing import TypeAlias
 
 import msgspec
 
+from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.net.peer.connection import read_frame
 from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.peer.listener import IncomingSnapshotConnection
-from quorate.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.storage.disk.api import File
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotReceiver, SnapshotStore
 

@@ -14,6 +14,8 @@ import ssl
 from functools import partial
 from typing import Any, cast
 
+from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
+from quorate.common.security.principal import principal_of
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
@@ -25,8 +27,6 @@ from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, connec
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.tls.credentials import TlsContext
-from quorate.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
-from quorate.security.principal import principal_of
 
 _log = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class PeerLink:
         self.handshake = handshake
         self.peer_formats = (0, 0)
         """The oldest and newest formats that the peer can read, as of its last handshake (see
-        `quorate.runtime.format_version`).
+        `quorate.common.runtime.format_version`).
         """
         self.peer_incarnation: str | None = None
         """The incarnation of the peer's data directory, or None while disconnected."""

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from quorate.common.runtime.memory import INPUT, MemoryBudget
+from quorate.common.runtime.scheduler import TURN_S, Job, Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.runtime.memory import INPUT, MemoryBudget
-from quorate.runtime.scheduler import TURN_S, Job, Priority, Scheduler
-from quorate.runtime.steps import Steps
 
 SMALL_INPUT_BYTES: Final = 8 << 10
 """More than a typical client has in flight. This many bytes of minimal requests take a few milliseconds to process."""

@@ -17,9 +17,9 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from quorate.common.runtime.log_throttle import RejectionLogThrottle
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.runtime.log_throttle import RejectionLogThrottle
 
 _log = logging.getLogger(__name__)
 

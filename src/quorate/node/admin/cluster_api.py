@@ -7,6 +7,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.probe import probe
@@ -23,7 +24,6 @@ from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
-from quorate.security.principal import Principal
 from quorate.services.api import ClusterChangeError, ClusterErrorCode, Member, Membership, MembershipChanges
 from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.services.membership.safety_check import Transfer, assess_change

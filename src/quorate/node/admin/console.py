@@ -26,6 +26,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.security.principal import ANONYMOUS
 from quorate.net.http1.messages import (
     BadRequestError,
     HandlerResult,
@@ -49,7 +50,6 @@ from quorate.node.security.authorizer import (
 )
 from quorate.node.security.browser_sessions import SESSION_TTL_S
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.security.principal import ANONYMOUS
 from quorate.services.common.browse import (
     KEY_CHANGED,
     MAX_VALUE_BYTES,
@@ -62,7 +62,7 @@ from quorate.services.common.browse import (
     as_bytes,
     find_edit_obstacle,
 )
-from quorate.web import load_page
+from quorate.services.web import load_page
 
 Body = dict[str, Any] | None
 _Request = TypeVar("_Request")

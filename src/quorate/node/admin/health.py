@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
-from quorate.runtime.format_version import EVENTUAL_FORMAT
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 
 MAX_LAG_ENTRIES: Final = 10_000
 """A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""

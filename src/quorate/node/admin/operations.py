@@ -29,6 +29,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from quorate._version import __version__
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.net.http1.messages import BadRequestError, Response, StreamingResponse, json_response
 from quorate.net.peer.handshake import LocalIdentity, cluster_protocol
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
@@ -42,7 +43,6 @@ from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError

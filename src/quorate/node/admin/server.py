@@ -25,6 +25,8 @@ from urllib.parse import parse_qsl
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.http1.messages import (
     AnyResponse,
     BadRequestError,
@@ -42,8 +44,6 @@ from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
 from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
 
 HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=160 << 10)
 """The connection limit stays below `RESERVED_FDS`, the number of file descriptors that client connections may not

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.format_version import DIRECTORY_FORMAT
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.peer.transport import PeerTransport
@@ -30,7 +31,6 @@ from quorate.node.config.security import is_loopback
 from quorate.node.group_manager import GroupManager
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
-from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError

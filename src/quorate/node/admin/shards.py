@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.net.http1.messages import Response, json_response
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import parse_body
@@ -27,7 +28,6 @@ from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.membership.placement import ReplicaMove
 

@@ -15,11 +15,11 @@ from __future__ import annotations
 import asyncio
 from typing import Final, NamedTuple
 
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.consensus.api.replica import NodeId
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.replication.messages import EventualReport, ServiceReport
 from quorate.node.sharding.operations import SHARDED_SERVICE
-from quorate.runtime.format_version import EVENTUAL_FORMAT
 
 WAIT_TIMEOUT_S: Final = 5.0
 DRY_RUN_TIMEOUT_S: Final = 2.5

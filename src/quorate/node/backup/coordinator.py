@@ -28,12 +28,12 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.messages import BackupRequest, BackupResponse, BackupStep
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.runtime.random_source import RandomSource
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.backup import CHUNK_BYTES, BackupEncoder, BackupGroup
 

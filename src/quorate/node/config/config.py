@@ -26,6 +26,8 @@ from pathlib import Path
 from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
+from quorate.common.runtime.log_config import LogConfig
+from quorate.common.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
 from quorate.node.config.backup import BackupConfig, read_backup
 from quorate.node.config.log import read_log
@@ -45,8 +47,6 @@ from quorate.node.config.security import (
     render_security,
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
-from quorate.runtime.log_config import LogConfig
-from quorate.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.services.config import ServiceConfig
 from quorate.services.registry import CLIENT_LISTENERS, DEFAULT_SERVICES, SERVICES, listeners_of
 from quorate.services.settings import REDACTED, ClientLimits, int_setting

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.runtime.log_config import LogConfig
 from quorate.node.config.reader import SettingsReader
-from quorate.runtime.log_config import LogConfig
 
 _ALLOWED_VALUES: Final = MappingProxyType({"level": ("info", "warning", "error"), "format": ("text", "json")})
 

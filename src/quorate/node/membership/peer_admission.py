@@ -23,6 +23,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.handshake import LocalIdentity, PeerIdentity
@@ -30,7 +31,6 @@ from quorate.net.peer.handshake_messages import HandshakeError, RejectionCode
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
-from quorate.runtime import format_version
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.metadata import Identity, compute_cluster_id

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
+from quorate.common.runtime.format_version import OLDEST
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.transport import PeerTransport
@@ -12,7 +13,6 @@ from quorate.node.membership.peer_admission import PeerAdmission, parse_endpoint
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, AppliedIndexes, BootstrapPeers, ChecksumRequest
-from quorate.runtime.format_version import OLDEST
 from quorate.services.membership.directory import replica_identity
 
 

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+from quorate.common.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
 from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
@@ -21,7 +22,6 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.quiescence import Quiescence
-from quorate.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT
 from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import Leadership, NodeId, Role
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Priority, Scheduler
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric

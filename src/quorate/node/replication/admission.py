@@ -19,11 +19,11 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
+from quorate.common.runtime.memory import WRITES, MemoryBudget
+from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.consensus.api.replica import NodeId, Replica
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import Batch
-from quorate.runtime.memory import WRITES, MemoryBudget
-from quorate.runtime.token_bucket import TokenBucket
 from quorate.services.api import Cost, CostFunction, Flows, RejectReason, Waiter
 
 LARGE_COMMAND_BYTES: Final = 32 << 10

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 
 import msgspec
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import decode_configuration, is_configuration
 from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.node.replication.messages import PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
-from quorate.runtime import format_version
 from quorate.services.api import Store
 
 _DECODE_ERRORS = (ValueError, LookupError, msgspec.DecodeError, struct.error)

@@ -33,13 +33,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from quorate.common.runtime.format_version import APPLIED_INDEX_FORMAT
 from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendSnapshot, Tick
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.stall_detector import StallDetector
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.outbox import IMMEDIATE, LATER, Outbox
 from quorate.node.replication.quiescence import Quiescence
-from quorate.runtime.format_version import APPLIED_INDEX_FORMAT
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.wal.format import AppliedThrough, WalRecord
 from quorate.storage.wal.log import WriteAheadLog

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry, RecoveredState
 from quorate.consensus.api.replica import (
@@ -42,7 +43,6 @@ from quorate.node.replication.messages import (
 from quorate.node.replication.proposals import FrontendCallbacks, ProposalQueue
 from quorate.node.replication.read_consistency import ReadConsistencyGate
 from quorate.node.replication.snapshot_header import SnapshotHeader
-from quorate.runtime.random_source import RandomSource
 from quorate.services.api import (
     SINGLE_FLOW,
     CostFunction,

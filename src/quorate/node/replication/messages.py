@@ -16,13 +16,13 @@ from typing import Annotated, Any, Final, TypeAlias, get_args
 
 import msgspec
 
+from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatError
+from quorate.common.runtime.framing import FrameError
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.replica import ConsensusProtocol, Message
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.node.monitoring.event_log import ClusterEvent
-from quorate.runtime import format_version
-from quorate.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatError
-from quorate.runtime.framing import FrameError
 from quorate.storage.backup import BackupGroup
 
 MAX_CACHED_PAYLOADS: Final = 16

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import msgspec
 
-from quorate.runtime import format_version
-from quorate.runtime.format_version import UNVERSIONED
+from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import UNVERSIONED
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 
 

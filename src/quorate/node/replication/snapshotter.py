@@ -13,6 +13,8 @@ from typing import Any
 
 import msgspec
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.replica import Compacted, SendSnapshot, SnapshotReceived, SnapshotSent
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import HandshakeError
@@ -23,8 +25,6 @@ from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import Steps
 from quorate.services.api import SnapshotChunks, SnapshotLoader, Store
 from quorate.storage.disk.api import DiskFullError, File
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore, SnapshotWriter

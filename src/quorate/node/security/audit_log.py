@@ -17,9 +17,9 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.token_bucket import TokenBucket
+from quorate.common.security.principal import ANONYMOUS, Principal
 from quorate.node.config.config import NodeConfig
-from quorate.runtime.token_bucket import TokenBucket
-from quorate.security.principal import ANONYMOUS, Principal
 
 _log = logging.getLogger(__name__)
 

@@ -1,8 +1,8 @@
 """Grants admin requests operator or observer access by certificate, token or session, and blocks cross-site requests.
 
 An operator may change the cluster, and an observer may only inspect it. The role comes from a certificate of the
-cluster (`quorate.security.certificate_identity`) or from the header `Authorization: Bearer TOKEN`. A browser that has
-logged in presents a cookie and a session key instead (`quorate.node.security.browser_sessions`).
+cluster (`quorate.common.security.certificate_identity`) or from the header `Authorization: Bearer TOKEN`. A browser
+that has logged in presents a cookie and a session key instead (`quorate.node.security.browser_sessions`).
 
 Any website can make an operator's browser send requests to any address. To prevent cross-site request forgery, a change
 requires a content type that a foreign page cannot send without a CORS preflight. To prevent DNS rebinding, the `Host`
@@ -21,6 +21,8 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
+from quorate.common.security.certificate_identity import IdentityKind
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1.messages import (
     HEALTH_CHECK_HEADER,
     HEALTH_CHECK_REJECTED_MESSAGE,
@@ -32,8 +34,6 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import BrowserSessionSigner
 from quorate.node.security.password_file import PasswordFile
-from quorate.security.certificate_identity import IdentityKind
-from quorate.security.principal import AuthMethod, Principal
 
 
 class Permission(enum.IntEnum):
@@ -117,7 +117,7 @@ class Authorizer:
         if self._cert_path is None:
             return ()
         # Slow to import, and most nodes do not use TLS.
-        from quorate.security.ca import CertificateError, hosts_of, load_certificate
+        from quorate.common.security.ca import CertificateError, hosts_of, load_certificate
 
         try:
             return tuple(host.lower() for host in hosts_of(load_certificate(self._cert_path)))

@@ -19,8 +19,8 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from quorate.common.security.certificate_identity import IdentityKind
 from quorate.node.security.bearer_tokens import TokenFile
-from quorate.security.certificate_identity import IdentityKind
 
 LINK_TTL_S: Final = 15 * 60
 SESSION_TTL_S: Final = 12 * 3600

@@ -25,7 +25,7 @@ from quorate.storage.datadir.atomic_rename import replace_file
 from quorate.storage.disk.api import Disk
 
 if TYPE_CHECKING:
-    from quorate.security.revocation import RevocationList
+    from quorate.common.security.revocation import RevocationList
 
 _log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class CrlFile:
     def _load(self, previous: RevocationList | None) -> RevocationList:
         from cryptography import x509  # slow to import, and most nodes do not use TLS
 
-        from quorate.security.revocation import RevocationList, RevocationListError
+        from quorate.common.security.revocation import RevocationList, RevocationListError
 
         authorities: list[x509.Certificate] = []
         for path in self._ca_paths:
@@ -107,7 +107,7 @@ class CrlFile:
 
     def _check_against_copy(self, revocations: RevocationList) -> int:
         """Call `check_replaces` with the list that was in force before this node started, if there was one."""
-        from quorate.security.revocation import RevocationListError, parse_lists
+        from quorate.common.security.revocation import RevocationListError, parse_lists
 
         if not self._disk.exists(self._copy_path.name):
             return 0

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.net.tls.contexts import EncryptedKeyError, peer_client_context, server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.security import TlsConfig, is_loopback
-from quorate.security.certificate_identity import CertificateIdentity
 from quorate.services.registry import SERVICES
 
 if TYPE_CHECKING:
@@ -194,7 +194,7 @@ def _fingerprints(context: ssl.SSLContext) -> list[str]:
 
 def _check_identity(path: Path, identity: CertificateIdentity) -> None:
     """Raise OSError unless the certificate is issued to `identity`, because the other nodes would reject it."""
-    from quorate.security.ca import identity_of  # slow to import, and most nodes do not use TLS
+    from quorate.common.security.ca import identity_of  # slow to import, and most nodes do not use TLS
 
     actual = identity_of(_load_certificate(path))
     if actual != identity:
@@ -207,7 +207,10 @@ def _check_identity(path: Path, identity: CertificateIdentity) -> None:
 
 def _read_expiries(key: str, path: Path | None) -> list[float]:
     """Return when each certificate in the file of `tls.KEY` expires, in Unix seconds. Raises OSError."""
-    from quorate.security.ca import CertificateError, read_expiries  # slow to import, and most nodes do not use TLS
+    from quorate.common.security.ca import (  # slow to import, and most nodes do not use TLS
+        CertificateError,
+        read_expiries,
+    )
 
     try:
         return [] if path is None else read_expiries(path)
@@ -217,7 +220,10 @@ def _read_expiries(key: str, path: Path | None) -> list[float]:
 
 def _load_certificate(path: Path) -> Certificate:
     """Load a certificate. Raises OSError if it cannot be parsed, even if OpenSSL accepts it."""
-    from quorate.security.ca import CertificateError, load_certificate  # slow to import, and most nodes do not use TLS
+    from quorate.common.security.ca import (  # slow to import, and most nodes do not use TLS
+        CertificateError,
+        load_certificate,
+    )
 
     try:
         return load_certificate(path)

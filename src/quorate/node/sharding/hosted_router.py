@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
@@ -24,7 +25,6 @@ from quorate.node.replication.messages import EventualReport, ServiceMessage
 from quorate.node.replication.outbox import Outbox
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.topology import Topology
-from quorate.runtime.random_source import RandomSource
 from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
 from quorate.services.membership.commands import FinishSlotMove

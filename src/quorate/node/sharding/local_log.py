@@ -24,14 +24,14 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshotter import RETRY_DELAY_MS, CorruptDataError, find_snapshot, write_chunks
-from quorate.runtime.format_version import EVENTUAL_FORMAT
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import Steps
 from quorate.services.sharded import LocalState, Router
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.format import AppliedThrough, WalRecord

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import NodeHealth
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import AnyCommand, Drain, InvalidChangeError, Rebalance, SetLeaderZone

@@ -10,13 +10,13 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import UnsupportedOperation
 from quorate.objects.model.pydantic_json import encode_finite, encode_result
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
 from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
-from quorate.serialization.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
 

@@ -23,8 +23,15 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
 
-from quorate.serialization.models import annotate, derives_from, is_from_pydantic, is_model, map_arguments, stored_type
-from quorate.serialization.struct_codecs import fields_of
+from quorate.common.serialization.models import (
+    annotate,
+    derives_from,
+    is_from_pydantic,
+    is_model,
+    map_arguments,
+    stored_type,
+)
+from quorate.common.serialization.struct_codecs import fields_of
 
 Mode = Literal["input", "output", "check"]
 """How JSON is decoded. With `check`, the server only confirms that a result has the declared type."""

@@ -20,15 +20,15 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_o
 
 import msgspec
 
+from quorate.common.serialization.codec import AttributesCodec
+from quorate.common.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
+from quorate.common.serialization.plain_values import PlainState
+from quorate.common.serialization.schema import resolve_hints
+from quorate.common.serialization.type_codecs import SerializationError, decode_marker
 from quorate.crdt.datatypes import CRDT, is_crdt
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import OWNER_ATTR, RESERVED_NAMES, ObjectBase, init_metadata, public_base, to_url_name
 from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
-from quorate.serialization.codec import AttributesCodec
-from quorate.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
-from quorate.serialization.plain_values import PlainState
-from quorate.serialization.schema import resolve_hints
-from quorate.serialization.type_codecs import SerializationError, decode_marker
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
@@ -62,7 +62,7 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     fields: msgspec.Raw
     shared: list[int] | None = None
-    """See `quorate.serialization.plain_values.shared_positions`. Omitted if nothing is shared, and before cluster
+    """See `plain_values.shared_positions`. Omitted if nothing is shared, and before cluster
     format 4.
     """
 

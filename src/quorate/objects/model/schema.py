@@ -13,14 +13,14 @@ from typing import Any, Final, get_origin
 
 import msgspec
 
+from quorate.common.serialization.models import is_model, stored_type
+from quorate.common.serialization.schema import resolve_hints
+from quorate.common.serialization.struct_codecs import fields_of
 from quorate.crdt.values import format_type
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import walk_types
-from quorate.serialization.models import is_model, stored_type
-from quorate.serialization.schema import resolve_hints
-from quorate.serialization.struct_codecs import fields_of
 
 _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
 

@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from quorate.runtime.framing import HEADER_BYTES, FrameDecoder
+from quorate.common.runtime.framing import HEADER_BYTES, FrameDecoder
 
 BATCH_HEADER: Final = Struct(">IcI")
 """The length prefix and the array header, which are filled in when the batch is flushed."""

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import TypeMismatchError
 from quorate.crdt.context import Dot
 from quorate.crdt.entries import Entry
@@ -65,7 +66,6 @@ from quorate.objects.protocol.messages import (
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.objects.protocol.task_info import redact_url
 from quorate.objects.worker.outbound import OutboundError, OutboundRefused, check_host
-from quorate.serialization.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
 

@@ -22,6 +22,7 @@ import traceback
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
+from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.model.schema import schema_of
 from quorate.objects.protocol.messages import FromWorker, ToWorker
@@ -29,7 +30,6 @@ from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
-from quorate.runtime.log_config import LogConfig, configure_logging
 
 _log = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from quorate.common.security.allow_list import AllowList
 from quorate.objects.model.outbound import HEADER_VALUE, MAX_HEADER_BYTES, Secret, decode_headers, host_of
 from quorate.objects.protocol.messages import OutboundRequest
-from quorate.security.allow_list import AllowList
 
 POST_TIMEOUT_S: Final = 30.0
 

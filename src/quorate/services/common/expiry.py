@@ -24,9 +24,9 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final, Protocol
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import TURN_WORK, Steps, batches
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import TURN_WORK, Steps, batches
 from quorate.services.common import keepalive_batches
 from quorate.services.common.expiry_queue import ExpiryQueue
 from quorate.services.common.keepalive_batches import KeepAliveBatcher

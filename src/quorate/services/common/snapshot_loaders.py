@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from quorate.runtime import format_version
+from quorate.common.runtime import format_version
 
 SNAPSHOT_CHUNK_BYTES: Final = 128 << 10
 """A writer ends a chunk with the item that brings it to this size, or after `STEP_ITEMS` items."""

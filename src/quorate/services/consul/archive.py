@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.common.runtime.steps import TURN_WORK, Steps
 
 MAX_RECORD_BYTES: Final = 16 << 20
 

@@ -19,9 +19,9 @@ from itertools import takewhile
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.runtime.scheduler import Priority
-from quorate.runtime.steps import Steps
 from quorate.services.api import (
     ConsistencyLevel,
     Cost,

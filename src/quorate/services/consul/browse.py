@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from quorate.runtime.scheduler import Priority
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     KEY_CHANGED,

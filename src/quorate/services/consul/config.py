@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from quorate.security.allow_list import AllowList
+from quorate.common.security.allow_list import AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting

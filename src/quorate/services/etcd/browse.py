@@ -16,9 +16,11 @@ from types import MappingProxyType
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.grpc.status import Code
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     KEY_CHANGED,
@@ -53,8 +55,6 @@ from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.watch import WatchManager
 from quorate.services.etcd.watch.range_index import SINGLE_KEY, prefix_end
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 
 DIRECTORY_BATCH_SIZE: Final = 20
 MAX_CLAIMS: Final = 50_000

@@ -16,12 +16,12 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from quorate.common.runtime.scheduler import Priority, Worker
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.runtime.scheduler import Priority, Worker
-from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from quorate.runtime.format_version import SHARDING_FORMAT
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.services.common.shard_map import FIRST_SHARD, MAX_SHARDS, ShardId, ShardMap, balanced_ranges
 from quorate.services.membership.commands import (
     Drain,

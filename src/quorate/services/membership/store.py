@@ -25,10 +25,10 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.registry import PROTOCOLS
-from quorate.runtime import format_version
-from quorate.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import SnapshotChunks
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
 from quorate.services.common.snapshot_loaders import BlobLoader

@@ -7,8 +7,7 @@ revisions has changed. See sections 11 and 13 of docs/internals/design.md.
 Start with `router`, which runs once on every node, and `shard`, which runs once for each replica. They connect these
 parts:
 
-- `http` parses client requests, with `http_common` and `http_eventual`. `audit` logs them, and
-  `browse` serves the console's data browser.
+- `http` parses client requests, and `browse` serves the console's data browser.
 - `routing` finds the shard and the node for each request.
 - `execution` batches, retries and commits calls, and serves reads.
 - `transactions` runs transactions, with two-phase commit if they span several shards.
@@ -20,7 +19,7 @@ parts:
 
 A call such as `POST /stock/apples/take` takes this path:
 
-1. `http.HttpListener` parses the request and passes it to `router.ObjectsRouter.submit_call`.
+1. `http.listener.HttpListener` parses the request and passes it to `router.ObjectsRouter.submit_call`.
 2. `routing.leader_forwarder` assigns a request id if there is none, and sends the call to its shard's leader.
 3. On the leader, `execution.call_queues` batches it with other waiting calls to the same object.
 4. `workers.client` sends the batch to a worker process, where `quorate.objects.worker.executor` runs the method.

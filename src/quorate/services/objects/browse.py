@@ -6,10 +6,10 @@ import asyncio
 from functools import partial
 from typing import Final, Protocol
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.objects.protocol.messages import Catalogue, ObjectName
 from quorate.objects.protocol.slots import key_slot
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.api import ConsistencyLevel
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
@@ -25,8 +25,8 @@ from quorate.services.common.browse import (
 )
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult
 from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult, await_result
-from quorate.services.objects.http_common import READ_FIELDS
-from quorate.services.objects.http_eventual import EventualExecutor
+from quorate.services.objects.http.common import READ_FIELDS
+from quorate.services.objects.http.eventual import EventualExecutor
 from quorate.services.objects.routing.listing import ALL_SLOTS, KeyLister, ScanFailed
 from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
 from quorate.services.objects.store.commands import object_key

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from quorate.security.allow_list import AllowList
+from quorate.common.security.allow_list import AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import int_setting, path_setting
 

@@ -11,7 +11,7 @@ from quorate.services.api import FrontendConfig
 from quorate.services.config import ServiceContext
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.table import ObjectTable
-from quorate.services.objects.http import HttpListener
+from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import Listener, ObjectsRouter
 from quorate.services.objects.store.store import Store
 from quorate.services.objects.workers.code_check import find_code_problem

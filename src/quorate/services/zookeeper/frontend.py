@@ -29,6 +29,8 @@ from typing import Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.listener import Listener
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import ConnectRequest, ReconfigRequest
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
@@ -58,8 +60,6 @@ from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, Result
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import ConnectRequest, ReconfigRequest
 
 REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyType(
     {

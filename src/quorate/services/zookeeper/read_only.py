@@ -18,12 +18,12 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.protocol import ConnectRequest
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.context import ServerContext
-from quorate.wire.zookeeper.protocol import ConnectRequest
 
 LOG: Final = logging.getLogger("quorate.zookeeper")
 

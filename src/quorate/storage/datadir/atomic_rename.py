@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 from google_crc32c import value
 
-from quorate.runtime import format_version
+from quorate.common.runtime import format_version
 from quorate.storage.disk.api import Disk, File
 
 PLAN_FILE_NAME: Final = "unfinished.json"

@@ -8,9 +8,9 @@ A directory is bound to a cluster by the *cluster ID*. The founding members comp
 once they have discovered each other. Members that join later receive it from an existing member.
 docs/internals/membership.md has the details.
 
-The file's format version applies to the whole directory (see `quorate.runtime.format_version`). It is read before any
-other data, and is updated before any data in a newer format is written. A release that does not support the format
-therefore rejects the directory without changing anything.
+The file's format version applies to the whole directory (see `quorate.common.runtime.format_version`). It is read
+before any other data, and is updated before any data in a newer format is written. A release that does not support the
+format therefore rejects the directory without changing anything.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from typing import Final, Self
 
 import msgspec
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime import format_version
 from quorate.storage.datadir.atomic_rename import (
     PLAN_FILE_NAME,
     CorruptRenamePlanError,

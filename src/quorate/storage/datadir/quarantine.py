@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from quorate.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.storage.datadir.atomic_rename import (
     CorruptRenamePlanError,
     RenamePlan,

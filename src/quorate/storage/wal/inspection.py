@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TypeAlias
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.records import CompactedThrough, SaveEntry, SaveState, TruncateFrom
-from quorate.runtime import format_version
 from quorate.storage.disk.api import Disk
 from quorate.storage.wal.format import (
     CLOSING_BLOCK,

@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from quorate.common.runtime import format_version
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry, TruncateFrom
-from quorate.runtime import format_version
 from quorate.storage.disk.api import Disk
 from quorate.storage.wal.errors import CorruptWalError
 from quorate.storage.wal.format import (

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from quorate.runtime import format_version
+from quorate.common.runtime import format_version
 from quorate.storage.disk.api import Disk
 from quorate.storage.wal.format import (
     FORMAT_VERSION,

@@ -16,8 +16,8 @@ from quorate import Client, Server
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
-from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest
-from quorate.wire.zookeeper.protocol import AclEntry
+from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest
+from quorate.net.wire.zookeeper.protocol import AclEntry
 from tests.support.cli.runner import (
     Process,
     cli_argv,

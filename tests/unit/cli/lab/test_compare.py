@@ -19,9 +19,9 @@ from quorate.cli.lab.compare_processes import RealBenchmarkResults, RealBenchmar
 from quorate.cli.lab.compare_report import JSON_FILE, REPORT_FILE, results_to_json, write_report
 from quorate.cli.lab.compare_tables import build_sections, describe_side, format_introduction
 from quorate.cli.main import main
-from quorate.comparison.commits import CommitWorkload, Latencies
-from quorate.comparison.crashes import MAX_FAILOVER_S, FailoverResult
-from quorate.comparison.jobs import (
+from quorate.lab.comparison.commits import CommitWorkload, Latencies
+from quorate.lab.comparison.crashes import MAX_FAILOVER_S, FailoverResult
+from quorate.lab.comparison.jobs import (
     BenchmarkResult,
     BenchmarkTask,
     ComparisonOptions,
@@ -31,9 +31,9 @@ from quorate.comparison.jobs import (
     plan_tasks,
     run_task,
 )
-from quorate.comparison.objects import LEVELS, LevelResult, ObjectsResult, ObjectsSideResult
-from quorate.comparison.partitions import SideResult
-from quorate.comparison.profiles import PROFILES, VARIANTS
+from quorate.lab.comparison.objects import LEVELS, LevelResult, ObjectsResult, ObjectsSideResult
+from quorate.lab.comparison.partitions import SideResult
+from quorate.lab.comparison.profiles import PROFILES, VARIANTS
 
 OPTIONS = ComparisonOptions(("rack",), ("raft", "flexible"), 3, commits=CommitWorkload(3, 30), crashes=2)
 REAL_RESULTS = [

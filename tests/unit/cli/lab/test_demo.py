@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from quorate.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.demos.api import DEMO_NAMES, load_demo
 
 
 def demo(*arguments: str) -> Result:

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from cryptography import x509
 
 from quorate.cli.main import main
-from quorate.security.ca import identity_of, list_certificates, load_certificate
-from quorate.security.certificate_identity import CertificateIdentity
+from quorate.common.security.ca import identity_of, list_certificates, load_certificate
+from quorate.common.security.certificate_identity import CertificateIdentity
 
 
 def certs(cert_dir: Path, *arguments: str) -> str:

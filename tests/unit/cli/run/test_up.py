@@ -43,10 +43,10 @@ from quorate.cli.run.local_cluster import (
 )
 from quorate.cli.run.supervisor import Supervisor
 from quorate.cli.run.up import format_next_steps
+from quorate.common.runtime.log_config import LogConfig
 from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
 from quorate.node.config.security import AdminConfig
-from quorate.runtime.log_config import LogConfig
 from tests.support.cli.fake_admin_servers import make_node_status
 from tests.support.e2e.cluster import eventually
 

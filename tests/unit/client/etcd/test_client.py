@@ -11,8 +11,8 @@ import pytest
 from quorate.client.etcd.client import ClientClosed, EtcdClient, NotExecuted, OutcomeUnknown, Watch
 from quorate.client.etcd.errors import error_for
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from tests.support.etcd.servers import Etcd, require_etcd
 
 TIMEOUT_S = 30

@@ -13,8 +13,8 @@ from quorate.client.etcd.auth import Authenticator
 from quorate.client.etcd.watch import NO_WATCH_ID, WatchStream
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import WatchCreateRequest, WatchResponse
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import WatchCreateRequest, WatchResponse
 
 
 class RejectingChannel:

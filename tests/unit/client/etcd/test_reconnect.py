@@ -18,7 +18,7 @@ from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Http2Limits
-from quorate.wire.etcd.etcd_pb2 import PutRequest, PutResponse, ResponseHeader, WatchCreateRequest
+from quorate.net.wire.etcd.etcd_pb2 import PutRequest, PutResponse, ResponseHeader, WatchCreateRequest
 
 TIMEOUT_S = 30
 

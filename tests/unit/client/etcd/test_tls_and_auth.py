@@ -17,8 +17,8 @@ import uvloop
 import quorate
 from quorate.client.etcd.client import EtcdClient, NotExecuted
 from quorate.net.tls.contexts import default_context
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from tests.support.e2e.cluster import Cluster, PortReservation
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 import quorate
-from quorate.wire.etcd.etcd_pb2 import WatchCreateRequest
+from quorate.net.wire.etcd.etcd_pb2 import WatchCreateRequest
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads
 
 

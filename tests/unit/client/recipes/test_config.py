@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.wire.etcd.etcd_pb2 import CompactionRequest
+from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest
 
 TIMEOUT_S = 20
 

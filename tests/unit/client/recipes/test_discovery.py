@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 import quorate
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.discovery import Instance
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
 
 

@@ -11,8 +11,8 @@ import pytest
 
 import quorate
 from quorate.client.etcd.errors import NotExecuted
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.testing.cluster import Cluster
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_all_sessions, revoke_session
 
 

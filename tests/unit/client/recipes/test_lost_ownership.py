@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.wire.etcd.etcd_pb2 import CompactionRequest, LeaseRevokeRequest
+from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, LeaseRevokeRequest
 from tests.support.cli.runner import cli_argv
 from tests.support.client.recipe_helpers import TIMEOUT_S
 

@@ -10,8 +10,8 @@ import pytest
 
 import quorate
 from quorate.client.etcd.errors import NotExecuted
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
 from tests.support.marks import thorough

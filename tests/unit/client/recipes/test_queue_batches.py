@@ -14,8 +14,8 @@ import pytest
 import quorate
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.job import RetryPolicy
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
 from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_session
 

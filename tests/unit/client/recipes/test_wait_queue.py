@@ -9,8 +9,8 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.wait_queue import Claim
 from quorate.client.shared.session import open_session
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
 
 
 class FullDiskClient(EtcdClient):

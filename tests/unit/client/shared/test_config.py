@@ -9,7 +9,7 @@ import pytest
 
 import quorate
 from quorate.client.shared.config import make_settings
-from quorate.security.ca import CertificateAuthority
+from quorate.common.security.ca import CertificateAuthority
 
 
 @pytest.mark.parametrize(

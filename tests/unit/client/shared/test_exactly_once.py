@@ -11,7 +11,7 @@ import pytest
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import OutcomeUnknown
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter, SessionEnded
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.etcd_pb2 import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
     PutRequest,

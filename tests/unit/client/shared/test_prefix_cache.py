@@ -11,7 +11,7 @@ import pytest
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import ClientClosed
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
     PutRequest,

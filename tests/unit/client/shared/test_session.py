@@ -13,9 +13,9 @@ import quorate
 from quorate.client.etcd.client import EtcdClient, NotExecuted
 from quorate.client.etcd.watch import Watch
 from quorate.client.shared.session import open_session
-from quorate.wire.etcd import copying
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd import copying
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
     LeaseKeepAliveResponse,
     LeaseRevokeRequest,
     RangeRequest,

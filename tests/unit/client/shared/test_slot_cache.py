@@ -8,13 +8,13 @@ from collections.abc import Iterable
 import pytest
 
 from quorate.client.objects import AsyncObjects
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.session_token import parse_token
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
-from quorate.services.objects.http import HttpListener
-from quorate.simulation.harness.cluster import node_host
+from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cell, Cluster, sharded_cluster
 
 KEYS = [f"{number:02}" for number in range(8)]

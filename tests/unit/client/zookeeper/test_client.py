@@ -25,8 +25,8 @@ from quorate.client.zookeeper.errors import (
     SessionExpired,
 )
 from quorate.client.zookeeper.watches import WatchEvent
+from quorate.net.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, EventType
 from quorate.services.api import RejectReason
-from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, EventType
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 
 

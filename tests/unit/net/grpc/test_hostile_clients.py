@@ -18,6 +18,7 @@ import uvloop
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from quorate.common.runtime.memory import REQUESTS, MemoryBudget
 from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server import connection, server
@@ -32,7 +33,6 @@ from quorate.net.http2.events import (
     StreamReset,
 )
 from quorate.net.http2.limits import Http2Limits
-from quorate.runtime.memory import REQUESTS, MemoryBudget
 from tests.support.event_loops import Recorder
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
 from tests.support.net.raw_grpc_clients import (

@@ -13,6 +13,9 @@ import pytest
 import uvloop
 
 from quorate._version import __version__
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, Direction
 from quorate.net.peer.dialer import resolve
 from quorate.net.peer.handshake import WIRE_VERSION, LocalIdentity, NodeTls
@@ -21,9 +24,6 @@ from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.probe import probe
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
-from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
 HOST = "127.0.0.1"

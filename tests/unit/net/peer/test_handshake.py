@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate._version import __version__
+from quorate.common.runtime.format_version import NEWEST, OLDEST
 from quorate.net.peer.connection import MAX_HANDSHAKE_FRAME_BYTES
 from quorate.net.peer.handshake import (
     WIRE_VERSION,
@@ -31,7 +32,6 @@ from quorate.net.peer.handshake_messages import (
     NodeInfo,
     RejectionCode,
 )
-from quorate.runtime.format_version import NEWEST, OLDEST
 from quorate.storage.disk.api import DiskFullError
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 

@@ -11,6 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.common.runtime.framing import FrameEncoder
+from quorate.lab.simulation.runtime.machine import Machine
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.peer.handshake import Handshake, make_hello
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError
 from quorate.net.peer.probe import probe
@@ -21,9 +24,6 @@ from quorate.net.peer.shared_secret_auth import (
     ServerAuthenticator,
     SharedSecret,
 )
-from quorate.runtime.framing import FrameEncoder
-from quorate.simulation.runtime.machine import Machine
-from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 from tests.unit.net.peer.test_transport import HOSTS, PORT, PeerEndpoint, start, wait
 

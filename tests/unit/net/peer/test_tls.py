@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from quorate.common.security.ca import CertificateAuthority
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
@@ -20,7 +21,6 @@ from quorate.net.peer.probe import probe
 from quorate.net.peer.snapshot_transfer import SnapshotOffer, _send_chunks
 from quorate.net.tls.contexts import peer_client_context, server_context
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
-from quorate.security.ca import CertificateAuthority
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 from tests.unit.net.peer.test_event_loops import HOST, PeerEndpoint, Work, free_ports, on_asyncio, on_uvloop
 

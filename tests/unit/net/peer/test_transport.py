@@ -10,15 +10,15 @@ from typing import Any
 import msgspec
 import pytest
 
+from quorate.common.runtime.log_throttle import MAX_CATEGORIES, RejectionLogThrottle
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.lab.simulation.runtime.scheduler import Simulation, UnhandledError
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.net.peer.listener import MAX_PENDING_HANDSHAKES, PeerListener
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.log_throttle import MAX_CATEGORIES, RejectionLogThrottle
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
-from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
 PORT = 7400

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import pytest
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority, Scheduler
 from quorate.net.server import input_scheduler
 from quorate.net.server.input_scheduler import CLOSE_WORK, INITIAL_QUANTUM_BYTES, SMALL_INPUT_BYTES, InputScheduler
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority, Scheduler
 
 WORK_S = INLINE_SHARE_S / 4
 """Default simulated time that processing one input takes."""

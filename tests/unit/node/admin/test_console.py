@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import pytest
 
+from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.http1.messages import Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
 from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
@@ -18,12 +19,11 @@ from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
-from quorate.simulation.harness.cluster import SERVICE_GROUP
-from quorate.web import CONTENT_SECURITY_POLICY, load_page
+from quorate.services.web import CONTENT_SECURITY_POLICY, load_page
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.paths import ROOT
 
-WEB_DIR = ROOT / "src" / "quorate" / "web"
+WEB_DIR = ROOT / "src" / "quorate" / "services" / "web"
 HEADERS = {"host": "127.0.0.1:4181", "content-type": "application/json"}
 
 

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
 from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz, readyz_eventual
 from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
 from quorate.node.security.authorizer import Authorizer
-from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.status_documents import FORMING, group, member, status
 

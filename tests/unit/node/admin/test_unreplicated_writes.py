@@ -14,6 +14,8 @@ import pytest
 
 import quorate
 from quorate import crdt
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.operations import MembershipChangeResult
@@ -22,13 +24,11 @@ from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.snapshotter import SnapshotError
 from quorate.objects.protocol.messages import Call, ObjectName
-from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.api import ClusterChangeError
 from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
 from quorate.services.objects.eventual.table import ObjectTable
-from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import open_local_records
 from tests.support.objects_cluster import Cluster
 

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from quorate.cli.ops.snapshot import describe_backup
+from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.backup.shard_recovery import find_slot_problem
 from quorate.node.disaster_recovery import (
@@ -32,7 +33,6 @@ from quorate.services.common.shard_map import ShardMap
 from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import Store
-from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import inspect
 from tests.support.objects_cluster import Cluster
 

@@ -10,7 +10,7 @@ import pytest
 
 LOGGING_SCRIPT = """
 import logging
-from quorate.runtime.log_config import LogConfig, configure_logging
+from quorate.common.runtime.log_config import LogConfig, configure_logging
 configure_logging(LogConfig("warning", "%s"), 2)
 log = logging.getLogger("quorate.node.disk")
 log.info("nothing new")

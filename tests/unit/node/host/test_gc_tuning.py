@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.host.gc_tuning import (
     FREEZE_AFTER_S,
     GEN0_THRESHOLD,
@@ -22,7 +23,6 @@ from quorate.node.host.gc_tuning import (
     collect_young_if_large,
     tune_collector,
 )
-from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 

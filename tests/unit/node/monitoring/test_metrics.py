@@ -13,11 +13,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import REGISTRY
 
+from quorate.common.runtime.memory import READS, MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
-from quorate.runtime.memory import READS, MemoryBudget
-from quorate.runtime.scheduler import Scheduler
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import Store
 from scripts.docs.reference import node_metrics

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.net.wire.zookeeper.protocol import PING_XID, Create, Op
 from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import Snapshotter
-from quorate.wire.zookeeper.protocol import PING_XID, Create, Op
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.raw_client import RawClient
 

@@ -9,6 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from quorate.common.runtime import format_version
+from quorate.common.runtime.framing import FrameError
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import Entry, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, Message, Receive, ReplicaConfig
@@ -16,6 +18,7 @@ from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
+from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.replication.messages import (
     MAX_CACHED_PAYLOADS,
     AppliedIndexes,
@@ -32,9 +35,6 @@ from quorate.node.replication.messages import (
     PeerFrameDecoder,
     ServiceMessage,
 )
-from quorate.runtime import format_version
-from quorate.runtime.framing import FrameError
-from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 GROUPS = {0: PROTOCOLS["raft"], 1: PROTOCOLS["zab"], 2: PROTOCOLS["paxos"]}

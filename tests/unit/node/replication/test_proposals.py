@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST
 from quorate.consensus.api.replica import Effects, Event, Leadership, Message, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
 from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
@@ -19,7 +20,6 @@ from quorate.node.replication.proposals import (
     FrontendCallbacks,
     ProposalQueue,
 )
-from quorate.runtime.format_version import NEWEST
 from quorate.services.api import SINGLE_FLOW, RejectReason, Waiter
 
 NODE, PEER, BOOT = 0, 1, 77

@@ -7,12 +7,12 @@ from collections.abc import Callable
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.common.runtime.format_version import NEWEST
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication import quiescence
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.runtime.format_version import NEWEST
 from quorate.services.membership.commands import Remove
-from quorate.simulation.harness.cluster import node_host
 from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.membership.commands import Remove
-from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 

@@ -13,6 +13,9 @@ from typing import Any
 
 import pytest
 
+from quorate.common.security.ca import CertificateAuthority
+from quorate.common.security.certificate_identity import CertificateIdentity, IdentityKind
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.net.http1.messages import (
     BadRequestError,
     HandlerResult,
@@ -26,9 +29,6 @@ from quorate.node.config.config import NodeConfig, make_config
 from quorate.node.security import audit_log
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer
-from quorate.security.ca import CertificateAuthority
-from quorate.security.certificate_identity import CertificateIdentity, IdentityKind
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from tests.support.node.status_documents import status
 
 CHANGE = {"change": "add", "node": 3}

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from quorate.common.security.ca import CertificateAuthority
 from quorate.node import main
 from quorate.node.config.config import NodeConfig, make_config
 from quorate.node.main import build_service
 from quorate.node.security import context
 from quorate.node.security.context import SecurityContext
-from quorate.security.ca import CertificateAuthority
 from quorate.storage.disk.memory import MemoryDisk
 
 

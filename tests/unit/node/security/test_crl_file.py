@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from quorate.common.security.ca import load_certificate
+from quorate.common.security.revocation import format_serial
+from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
-from quorate.security.ca import load_certificate
-from quorate.security.revocation import format_serial
-from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.memory import MemoryDisk
 from tests.unit.cli.ops.test_certs import certs, certs_error

@@ -10,9 +10,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from quorate.common.security.ca import CertificateAuthority, _new_builder, load_certificate
 from quorate.node.config.security import TlsConfig
 from quorate.node.security.tls_reloader import ClientCertPolicy, TlsFiles
-from quorate.security.ca import CertificateAuthority, _new_builder, load_certificate
 
 DAY_S = 86_400
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import MAX_CONCURRENT_MOVES, NodeHealth
 from quorate.node.sharding.description import describe_placement
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.membership.commands import (
     Add,
     Drain,

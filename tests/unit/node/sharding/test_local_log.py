@@ -9,9 +9,9 @@ from typing import TypeVar
 
 import pytest
 
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.node.group_manager import HostedService
 from quorate.node.sharding.local_log import MAX_UNSYNCED_BYTES, local_group_of
-from quorate.runtime.format_version import EVENTUAL_FORMAT
 from quorate.services.api import FrontendConfig
 from quorate.services.membership.commands import Add, CreateGroup, DropGroup
 from quorate.services.sharded import RouterHost, ShardedService

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 
 import pytest
 
+from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import Leadership, NodeId, Role
-from quorate.runtime.scheduler import Scheduler
 from quorate.services.common import expiry, expiry_queue
 from quorate.services.common.expiry import EXPIRY_RETRY_MS, TICK_MS, ExpiryManager
 from quorate.services.common.keepalive_batches import KeepAliveBatcher, decode, encode_confirmation, encode_report

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.common import sorted_keys
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import apply, encode_command
 
 

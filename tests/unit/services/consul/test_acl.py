@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.services.consul.acl.hcl_process import hcl_to_json
 from quorate.services.consul.acl.permissions import RuleAuthorizer
 from quorate.services.consul.acl.rules import RulesError, RulesParser, rules_from_json
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import acl_rows
 from quorate.services.consul.store.acl_rows import Rule
-from quorate.simulation.harness.cluster import node_host
 from tests.support.consul_cluster import Cluster
 
 ROOT_SECRET = "11111111-2222-3333-4444-555555555555"

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from quorate.common.security.certificate_identity import CertificateIdentity
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1.messages import Request, Response
-from quorate.security.certificate_identity import CertificateIdentity
-from quorate.security.principal import AuthMethod, Principal
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.routes import ROUTES
 from tests.support.consul_cluster import Cluster

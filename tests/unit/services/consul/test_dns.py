@@ -13,10 +13,10 @@ import dns.message
 import dns.rcode
 import pytest
 
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.runtime.steps import run_to_completion
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.scheduler import Scheduler
-from quorate.runtime.steps import run_to_completion
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, DnsServer
 from quorate.services.consul.dns.service import DnsService

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 
-from quorate.runtime.memory import WATCHES
+from quorate.common.runtime.memory import WATCHES
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store.kv import DeleteKey, DeleteTree, SetKey
 from quorate.services.consul.store.kv_rows import TOMBSTONES

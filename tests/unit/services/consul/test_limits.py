@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from quorate.runtime.memory import RESPONSES
+from quorate.common.runtime.memory import RESPONSES
 from quorate.services.consul.store import catalog, kv, restore, sessions
 from quorate.services.consul.store.catalog_rows import Node
 from quorate.services.consul.store.kv_rows import Entry

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quorate.security.allow_list import AllowList
+from quorate.common.security.allow_list import AllowList
 from quorate.services.consul.agent import prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver

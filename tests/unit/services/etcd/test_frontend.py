@@ -11,12 +11,12 @@ import grpc
 import pytest
 
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import RejectReason
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.frontend import COMPACTION_BATCH_SIZE
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_cluster import CLUSTER_ID, ClusterHarness, running_frontends
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested_deeply, put, read
 from tests.unit.net.grpc.test_tls import Certificates

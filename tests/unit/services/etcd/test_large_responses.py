@@ -14,6 +14,8 @@ from google.protobuf import json_format
 
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.grpc.status import GrpcError
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.gateway.json_encode import MessageWindow, to_json_chunks
 from quorate.services.etcd.gateway.routes import make_routes
@@ -22,8 +24,6 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch import bulk_fanout, manager
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd import watch_harness
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import pytest
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
 from tests.support.etcd.store_helpers import encode_command
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runtime.format_version import DIRECTORY_FORMAT
+from quorate.common.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import (
     Add,
     AnyCommand,

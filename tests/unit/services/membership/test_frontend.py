@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import Leadership, NodeId, Role
-from quorate.runtime.random_source import RandomSource
 from quorate.services.api import Frontend, FrontendConfig, Group, RejectReason
 from quorate.services.membership.commands import Add, FormCluster, Member, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError, Waiter

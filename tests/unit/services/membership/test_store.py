@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
-from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.api import Store
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (

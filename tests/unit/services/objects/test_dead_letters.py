@@ -7,9 +7,9 @@ from typing import Literal
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import Catalogue, Problem, TaskSpec
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage, redact_url
-from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import (
     CancelTask,

@@ -12,6 +12,7 @@ from functools import partial
 
 import pytest
 
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import ConsistencyLevel
@@ -21,7 +22,6 @@ from quorate.services.objects.routing.messages import ForwardRequest, PeerMessag
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
 from quorate.services.objects.tasks.task_scheduler import MAX_OUTBOUND_PER_QUEUE
 from quorate.services.objects.transactions import attempt
-from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 
 

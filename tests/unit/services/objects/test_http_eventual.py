@@ -13,14 +13,14 @@ import pytest
 
 import quorate
 from quorate import crdt
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, parse_client_token
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.requests import EventualResult, outcome_unknown
-from quorate.services.objects.http import HttpListener
-from quorate.simulation.harness.cluster import node_host
+from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cell, Cluster, move
 
 T = TypeVar("T")

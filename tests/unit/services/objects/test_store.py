@@ -7,8 +7,8 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
-from quorate.runtime.format_version import NEWEST
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import Command, Commit, Postpone, Task, make_result_key, object_key
 from quorate.services.objects.store.store import (

@@ -9,9 +9,9 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import NEWEST, SHARDING_FORMAT
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
-from quorate.runtime.format_version import NEWEST, SHARDING_FORMAT
 from quorate.services.objects.store.commands import (
     Attempt,
     Command,

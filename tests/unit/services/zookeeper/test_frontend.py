@@ -12,15 +12,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.node.replication.admission import BACKLOG_BYTES, MAX_APPLY_WAIT_MS
-from quorate.runtime.memory import WRITES, MemoryBudget
-from quorate.services.api import RejectReason
-from quorate.services.zookeeper.server import connection as connection_module
-from quorate.services.zookeeper.server.context import MAX_OUTSTANDING_WRITES
-from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.memory import WRITES, MemoryBudget
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     REQUEST_HEADER,
@@ -33,6 +28,11 @@ from quorate.wire.zookeeper.protocol import (
     SetData,
     pack_multi,
 )
+from quorate.node.replication.admission import BACKLOG_BYTES, MAX_APPLY_WAIT_MS
+from quorate.services.api import RejectReason
+from quorate.services.zookeeper.server import connection as connection_module
+from quorate.services.zookeeper.server.context import MAX_OUTSTANDING_WRITES
+from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 

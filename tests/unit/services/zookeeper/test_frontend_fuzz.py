@@ -9,8 +9,8 @@ import struct
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.wire.zookeeper.jute import pack_buffer, pack_strings
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import pack_buffer, pack_strings
+from quorate.net.wire.zookeeper.protocol import (
     REQUEST_HEADER,
     AuthPacket,
     ConnectRequest,

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.records import CompactedThrough, RecoveredState, SaveState
-from quorate.runtime.format_version import UnknownFormatError
-from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.wal.errors import CorruptWalError, WalSyncError
 from quorate.storage.wal.format import (
     BLOCK_HEADER_BYTES,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
+from quorate.common.security.principal import ANONYMOUS, Principal
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import MessageDecoder
 from quorate.net.grpc.server.request_headers import RequestInfo
 from quorate.net.grpc.status import Code
-from quorate.security.principal import ANONYMOUS, Principal
 
 if TYPE_CHECKING:
     from quorate.net.grpc.server.connection import ServerConnection

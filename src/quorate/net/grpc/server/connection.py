@@ -3,7 +3,7 @@
 Responses accumulate in the HTTP/2 output buffer. The server flushes the connection once at the end of each event loop
 iteration that produced output, so a batch of responses takes one write.
 
-Every way in which a client can make the server use memory is bounded (see `quorate.runtime.memory`):
+Every way in which a client can make the server use memory is bounded (see `quorate.common.runtime.memory`):
 
 - Headers of open calls: above the connection's limit for `REQUESTS`, new calls are rejected.
 - Pending requests: above the connection's or the listener's limit for `REQUESTS`, the
@@ -35,6 +35,9 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
 
+from quorate.common.runtime.scheduler import Job, Priority
+from quorate.common.runtime.steps import TURN_WORK, Steps
+from quorate.common.security.principal import ANONYMOUS, principal_of
 from quorate.net.grpc.api import Call, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDecoder, encode_message
@@ -65,9 +68,6 @@ from quorate.net.http2.events import (
     TrailersReceived,
 )
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.runtime.scheduler import Job, Priority
-from quorate.runtime.steps import TURN_WORK, Steps
-from quorate.security.principal import ANONYMOUS, principal_of
 
 if TYPE_CHECKING:
     from quorate.net.grpc.server.server import GrpcServer

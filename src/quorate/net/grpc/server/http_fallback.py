@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
+from quorate.common.security.principal import principal_of
 from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
 from quorate.net.http1.messages import AnyResponse, Request, Response, text_response
 from quorate.net.http1.server import HttpServer
@@ -20,7 +21,6 @@ from quorate.net.http2.connection import Http2Connection
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.headers import Headers, encode_headers
-from quorate.security.principal import principal_of
 
 _log = logging.getLogger(__name__)
 

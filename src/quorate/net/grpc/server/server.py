@@ -8,6 +8,10 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
+from quorate.common.runtime.deadlines import DeadlineQueue
+from quorate.common.runtime.memory import BUFFERS, REQUESTS, MemoryBudget
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.net.grpc.api import Method, ServerOptions
 from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.connection import ServerConnection
@@ -19,10 +23,6 @@ from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.runtime.deadlines import DeadlineQueue
-from quorate.runtime.memory import BUFFERS, REQUESTS, MemoryBudget
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import Steps
 
 KEEPALIVE_CHECK_INTERVAL_S: Final = 10.0
 MAX_DECOMPRESSED_BYTES: Final = 4 << 20

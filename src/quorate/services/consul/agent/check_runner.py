@@ -21,11 +21,11 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import Steps
+from quorate.common.runtime.token_bucket import TokenBucket
+from quorate.common.security.allow_list import AllowList
 from quorate.consensus.api.replica import Leadership
-from quorate.runtime.scheduler import Priority
-from quorate.runtime.steps import Steps
-from quorate.runtime.token_bucket import TokenBucket
-from quorate.security.allow_list import AllowList
 from quorate.services.consul.agent.prober import Prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
 from quorate.services.consul.agent.timers import Timer, Timers

@@ -21,8 +21,8 @@ import uuid
 from collections.abc import Sequence
 from typing import Final
 
+from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime.log_throttle import LogLimiter
 from quorate.services.consul.agent.timers import Timer, Timers
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import ConsulError

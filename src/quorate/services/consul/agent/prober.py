@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
-from quorate.runtime.random_source import RandomSource
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.security.allow_list import AllowList
+from quorate.common.runtime.random_source import RandomSource
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.security.allow_list import AllowList
 from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
 from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition

@@ -15,7 +15,7 @@ import socket
 import threading
 from typing import Final
 
-from quorate.security.allow_list import AllowList
+from quorate.common.security.allow_list import AllowList
 
 MAX_THREADS: Final = 128
 

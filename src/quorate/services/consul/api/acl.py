@@ -14,8 +14,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.steps import Steps
 from quorate.services.consul.acl.access_control import NOT_FOUND, AccessControl, management_token
 from quorate.services.consul.acl.rules import RulesError
 from quorate.services.consul.api import acl_json

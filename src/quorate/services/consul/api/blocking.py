@@ -23,11 +23,11 @@ from typing import Any, Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.runtime.deadlines import DeadlineQueue
+from quorate.common.runtime.memory import WATCHES
+from quorate.common.runtime.scheduler import Job, Priority
+from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.replica import Leadership
-from quorate.runtime.deadlines import DeadlineQueue
-from quorate.runtime.memory import WATCHES
-from quorate.runtime.scheduler import Job, Priority
-from quorate.runtime.steps import Steps
 from quorate.services.common.table import Row
 from quorate.services.consul.backend import READ_WORK, Backend, Component
 from quorate.services.consul.errors import NO_LEADER, ConsulError, TooManyQueriesError

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.scheduler import Priority
-from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError

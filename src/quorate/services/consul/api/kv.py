@@ -13,9 +13,9 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from quorate.common.runtime.memory import RESPONSES
+from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.memory import RESPONSES
-from quorate.runtime.steps import Steps, run_to_completion
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, LargeBody
 from quorate.services.consul.api.request import NOT_FOUND, TEXT, Request, Route

@@ -22,9 +22,9 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import CONNECTION_CLOSE, DeferredResponse, HandlerResult, Response, StreamingResponse
-from quorate.security.principal import AuthMethod, Principal
 from quorate.services.api import Cost
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan

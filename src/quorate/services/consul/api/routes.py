@@ -9,10 +9,10 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import quote, unquote
 
+from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
 from quorate.net.http1.rebinding import foreign_host
-from quorate.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api import acl, events, kv, operator, process, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.steps import Steps
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.request import JSON, Request, Route
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns

@@ -16,9 +16,9 @@ from http import HTTPStatus
 from itertools import chain
 from typing import Final
 
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.http1.messages import AnyResponse, Response
-from quorate.runtime.scheduler import Priority
-from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import CHUNK_BYTES, CHUNK_ROWS, Rows
 from quorate.services.consul.agent.timers import Timer, Timers
 from quorate.services.consul.api.blocking import Found, Scan, View

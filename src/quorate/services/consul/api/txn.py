@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from quorate.common.runtime.steps import run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.steps import run_to_completion
 from quorate.services.api import Cost
 from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.api.body import decode_body

@@ -22,7 +22,7 @@ from dns.rdatatype import RdataType
 from dns.renderer import ADDITIONAL, ANSWER, AUTHORITY, Renderer
 from dns.rrset import RRset
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
 
 HEADER: Final = struct.Struct(">6H")
 PLAIN_UDP_BYTES: Final = 512

@@ -12,10 +12,10 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import Steps
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.scheduler import Priority
-from quorate.runtime.steps import Steps
 from quorate.services.consul.dns.udp_socket import Route, UdpSocket
 
 MAX_QUERY_BYTES: Final = 1024

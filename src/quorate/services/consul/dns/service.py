@@ -8,8 +8,8 @@ from functools import partial
 from dns.name import Name
 from dns.rdatatype import RdataType
 
+from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.dns.messages import Resolution, respond

@@ -38,7 +38,7 @@ from dns.rdtypes.IN.AAAA import AAAA
 from dns.rdtypes.IN.SRV import SRV
 from dns.rrset import RRset
 
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.services.api import Group
 from quorate.services.common.table import Table
 from quorate.services.consul.authorizer import Authorizer, Resource

@@ -18,7 +18,7 @@ from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
 from quorate.services.common.table import Table
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store import sessions

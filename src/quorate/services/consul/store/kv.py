@@ -8,7 +8,7 @@ from __future__ import annotations
 from types import MappingProxyType
 from typing import ClassVar, Final
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
 from quorate.services.consul.store import kv_rows
 from quorate.services.consul.store.kv_rows import Entry
 from quorate.services.consul.store.state import Command, Handlers, State

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import Rows, Table
 from quorate.services.consul.store import acl_rows, catalog_rows, row_checks
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State

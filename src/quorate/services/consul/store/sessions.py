@@ -24,7 +24,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
 from quorate.services.consul.store import catalog_rows, kv_rows
 from quorate.services.consul.store.kv_rows import Entry
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State, encode

@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, TypeAlias
 
 import msgspec
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
 from quorate.services.common.table import Row, Table
 
 FIRST_INDEX: Final = 1

@@ -11,8 +11,8 @@ from zlib import crc32
 
 import msgspec
 
-from quorate.runtime import format_version
-from quorate.runtime.steps import STEP_ITEMS, Steps
+from quorate.common.runtime import format_version
+from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
 from quorate.services.consul.store import acl, catalog, events, kv, kv_rows, restore, sessions, txn

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
 from quorate.services.consul.store import kv, kv_rows, sessions
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
 

@@ -15,15 +15,15 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import Any, Final
 
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.grpc.api import Call
-from quorate.security.principal import AuthMethod, Principal
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.auth.tokens import AuthRevisionAhead, TokenProvider
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_store import AuthStore
 from quorate.services.etcd.store.permissions import ANONYMOUS, UserPermissions
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 _FOREVER_MS: Final = 1 << 62
 EVICTION_INTERVAL_MS: Final = 10_000

@@ -24,10 +24,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.auth.tokens import TokenClaims
 from quorate.services.etcd.store.auth_records import User
 from quorate.services.etcd.store.auth_store import AuthStore
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 DEFAULT_TTL: Final = "5m"
 SIGN_METHODS: Final = frozenset(

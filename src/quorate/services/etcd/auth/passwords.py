@@ -22,11 +22,11 @@ from typing import Any, Final, NamedTuple
 
 import bcrypt
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 from quorate.net.server.errors import ContainedError
-from quorate.runtime.random_source import RandomSource
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 
 MAX_PASSWORD_BYTES: Final = 72
 """bcrypt ignores any further bytes."""

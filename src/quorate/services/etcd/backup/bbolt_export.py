@@ -19,14 +19,14 @@ from typing import Final, TypeAlias
 from google_crc32c import extend
 from msgspec.structs import replace
 
-from quorate.runtime.steps import STEP_BYTES, TURN_WORK, Steps, sort_keys
+from quorate.common.runtime.steps import STEP_BYTES, TURN_WORK, Steps, sort_keys
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field
 from quorate.services.etcd.backup.bbolt.writer import Bucket
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.services.etcd.store.auth_records import Role, User, permission_message
 from quorate.services.etcd.store.export import StoreExport
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.fast_encode import bytes_field, integer_field
 
 KEY_BUCKET, META_BUCKET, LEASE_BUCKET = b"key", b"meta", b"lease"
 AUTH_BUCKET, USERS_BUCKET, ROLES_BUCKET = b"auth", b"authUsers", b"authRoles"

@@ -9,6 +9,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.backup.bbolt.reader import Database, read_bucket
 from quorate.services.etcd.backup.bbolt_export import (
     AUTH_BUCKET,
@@ -33,7 +34,6 @@ from quorate.services.etcd.pipeline.async_handlers import M
 from quorate.services.etcd.store.auth_records import Permission, Role, User
 from quorate.services.etcd.store.auth_store import AuthState
 from quorate.services.etcd.store.snapshot import LoadedState
-from quorate.wire.etcd import etcd_pb2 as pb
 
 _TOMBSTONE_KEY_BYTES: Final = REVISION_KEY.size + len(TOMBSTONE_MARK)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
-from quorate.wire.etcd.etcd_pb2 import ResponseHeader
-from quorate.wire.etcd.fast_encode import varint
+from quorate.net.wire.etcd.etcd_pb2 import ResponseHeader
+from quorate.net.wire.etcd.fast_encode import varint
 
 _ONE_BYTE: Final = tuple(bytes([value]) for value in range(256))
 _CLUSTER_ID_TAG: Final = b"\x08"

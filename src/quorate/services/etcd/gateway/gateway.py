@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.net.grpc.api import Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path_error
@@ -29,7 +30,6 @@ from quorate.net.http1.messages import (
     StreamingResponse,
     text_response,
 )
-from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.json_decode import (
     MAX_ELEMENTS,

@@ -15,11 +15,11 @@ import msgspec
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import GrpcError
 from quorate.net.http1.messages import AnyResponse, Request, Response, text_response
+from quorate.net.wire.etcd.etcd_pb2 import CORRUPT, AlarmMember, AlarmType
 from quorate.services.api import Group
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import JSON_CONTENT_TYPE, EndpointHandler, plain_error
 from quorate.services.etcd.rpc.maintenance import STORAGE_VERSION
-from quorate.wire.etcd.etcd_pb2 import CORRUPT, AlarmMember, AlarmType
 
 HealthCheck = Callable[[Request], Awaitable[str]]
 """Returns the reason why the check failed, or an empty string if it passed."""

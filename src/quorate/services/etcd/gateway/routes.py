@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
+from quorate.net.wire.etcd import etcd_pb2
 from quorate.services.etcd.gateway.json_encode import MessageSchema
-from quorate.wire.etcd import etcd_pb2
 
 
 class Route(NamedTuple):

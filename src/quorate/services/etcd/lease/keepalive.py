@@ -23,18 +23,18 @@ from typing import Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
+from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import STEP_ITEMS, Steps
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.net.wire.etcd.fast_encode import integer_field
 from quorate.services.api import Group
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
 from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.wire.etcd.fast_encode import integer_field
 
 MAX_PENDING_PER_STREAM: Final = 10_000
 """Pending requests of one stream, in addition to one per existing lease: etcd's Go client renews all of its leases

@@ -13,10 +13,13 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.runtime.steps import TURN_WORK, Steps, batches
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.api import Call, StreamHandler
-from quorate.runtime.scheduler import Scheduler
-from quorate.runtime.steps import TURN_WORK, Steps, batches
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field
 from quorate.services.api import Group
 from quorate.services.common.expiry import ExpiryManager
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
@@ -35,9 +38,6 @@ from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.fast_encode import bytes_field, integer_field
 
 LOG: Final = logging.getLogger("quorate.etcd")
 

@@ -11,10 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from quorate.common.runtime.steps import TURN_WORK, Steps, batches
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
-from quorate.runtime.steps import TURN_WORK, Steps, batches
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, varint_size
 from quorate.services.api import Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.lease.ttl_messages import UNKNOWN, TtlResponse, encode_request
@@ -24,9 +27,6 @@ from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.fast_encode import bytes_field, integer_field, varint_size
 
 RETRY_INTERVAL_MS: Final = 200
 MAX_PENDING_QUERIES: Final = 10_000

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.common.runtime.steps import STEP_ITEMS
 
 SORT_CHUNK_COST: Final = STEP_ITEMS // 4
 """The cost of sorting `STEP_ITEMS` keys."""

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.wire.etcd.fast_encode import varint, varint_size
+from quorate.net.wire.etcd.fast_encode import varint, varint_size
 
 VERSION_OVERHEAD_BYTES: Final = 256
 """The bytes charged for a version in addition to its key and value. This is etcd's estimate, and is close to the actual

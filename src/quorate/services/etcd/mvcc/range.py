@@ -17,15 +17,15 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final
 
+from quorate.common.runtime.steps import STEP_BYTES, TURN_WORK, Steps, batches
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
-from quorate.runtime.steps import STEP_BYTES, TURN_WORK, Steps, batches
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.fast_encode import bytes_field_prefix, integer_field, varint, varint_size
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value, encode_without_value, encoded_size
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.fast_encode import bytes_field_prefix, integer_field, varint, varint_size
 
 BYTES_PER_COST_UNIT: Final = 1 << 10
 ENCODE_BATCH_SIZE: Final = 8

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from heapq import merge
 
-from quorate.runtime.steps import TURN_WORK, Steps, batches, sort_keys
+from quorate.common.runtime.steps import TURN_WORK, Steps, batches, sort_keys
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError, Message
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.net.server.errors import ContainedError
-from quorate.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.errors import EtcdError
 
 LOW_WATER_BYTES = 64 << 10
 """A streaming response pauses while more than this many bytes are unsent."""

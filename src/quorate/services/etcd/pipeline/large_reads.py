@@ -23,13 +23,13 @@ from heapq import heappop, heappush
 from itertools import chain
 from typing import Final
 
+from quorate.common.runtime.memory import RESPONSES, MemoryBudget
+from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.framing import MAX_MESSAGE_BYTES
-from quorate.runtime.memory import RESPONSES, MemoryBudget
-from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.store.pinned_read import PinnedRead
-from quorate.wire.etcd.errors import EtcdError
 
 MAX_SHORT_READ_COST: Final = 10_000
 """A read that costs more than this moves to the long queue."""

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
 from quorate.net.grpc.api import Call
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import Cost
 from quorate.services.etcd.store.result import Result
-from quorate.wire.etcd.errors import EtcdError
 
 
 class Proposal:

@@ -23,11 +23,12 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeAlias
 
+from quorate.common.runtime.memory import READS, MemoryBudget
+from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
-from quorate.runtime.memory import READS, MemoryBudget
-from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.api import Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
@@ -37,7 +38,6 @@ from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 TIME_CHECK_COST: Final = 25
 """The clock is read after this much work, in the units of `quorate.services.etcd.mvcc.costs`. A small read costs 1."""

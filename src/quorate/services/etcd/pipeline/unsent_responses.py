@@ -5,8 +5,8 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary
 
 from quorate.net.grpc.chunked_message import ChunkedMessage
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd.errors import EtcdError
 
 
 class UnsentResponses:

@@ -21,13 +21,13 @@ from typing import Final
 
 from quorate.consensus.api.replica import Leadership
 from quorate.net.grpc.api import Call
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.api import Cost, Flows, Group, RejectReason
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.tokens import AuthRevisionAhead
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
 from quorate.services.etcd.store.result import Result
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 REJECTION_ERRORS: Final[Mapping[RejectReason, EtcdError]] = MappingProxyType(
     {

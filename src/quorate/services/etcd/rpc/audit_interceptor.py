@@ -15,15 +15,12 @@ from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.security.principal import AuthMethod, Principal
-from quorate.services.api import AuditSink
-from quorate.services.etcd.pipeline.decode import UnaryHandler
-from quorate.services.etcd.store.txn import is_read_only
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.etcd_pb2 import (
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.etcd_pb2 import (
     AuthenticateRequest,
     CompactionRequest,
     DeleteRangeRequest,
@@ -35,6 +32,9 @@ from quorate.wire.etcd.etcd_pb2 import (
     TxnRequest,
     WatchRequest,
 )
+from quorate.services.api import AuditSink
+from quorate.services.etcd.pipeline.decode import UnaryHandler
+from quorate.services.etcd.store.txn import is_read_only
 
 MAX_LOGGED_ITEMS: Final = 20
 """Limit on the transaction operations or peer URLs in one audit record."""

@@ -10,6 +10,9 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message import Message
 
 from quorate.net.grpc.api import Call
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.net.wire.etcd.fast_encode import bytes_field
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher
 from quorate.services.etcd.auth.tokens import TokenProvider
@@ -22,9 +25,6 @@ from quorate.services.etcd.store.auth_records import permission_message
 from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.wire.etcd.fast_encode import bytes_field
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
 

@@ -17,16 +17,16 @@ from typing import Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from quorate.common.security.principal import Principal
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
-from quorate.security.principal import Principal
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.net.wire.etcd.etcd_pb2 import AlarmRequest
 from quorate.services.api import ClusterAdmin, Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.services.etcd.rpc.require_leader import EndedStream
 from quorate.services.etcd.store.permissions import UserPermissions
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.wire.etcd.etcd_pb2 import AlarmRequest
 
 MAX_BUFFERED_MESSAGES: Final = 1_000
 """Limit on the messages buffered for a stream that has not been opened yet."""

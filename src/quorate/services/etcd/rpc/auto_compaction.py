@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import Group
 from quorate.services.etcd.pipeline.proposer import Proposal, Proposer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import ROOT
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 
 SAMPLES_PER_RETENTION: Final = 10
 """Sampling this often keeps history at most a tenth longer than the retention period."""

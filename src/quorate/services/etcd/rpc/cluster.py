@@ -12,12 +12,12 @@ from typing import Final
 
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.grpc.status import Code
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.async_handlers import AsyncCall, RpcError, async_handler
 from quorate.services.etcd.rpc.member_info import MemberDirectory, parse_peer_address
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 
 ADDRESS_CHANGE_MESSAGE: Final = (
     "quorate: a member advertises its own address: change it under [members] in that member's configuration, and "

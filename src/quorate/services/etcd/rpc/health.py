@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
+from quorate.net.wire.etcd.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
 from quorate.services.etcd.pipeline.decode import decode
-from quorate.wire.etcd.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
 
 
 def check_health(call: Call, message: bytes) -> None:

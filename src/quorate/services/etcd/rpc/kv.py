@@ -5,6 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from quorate.net.grpc.api import Call
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.etcd_pb2 import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
+from quorate.net.wire.etcd.fast_encode import read_two_fields
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES
 from quorate.services.etcd.pipeline import validation
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
@@ -13,15 +22,6 @@ from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.store.txn import is_read_only, max_put_bytes, put_bytes
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.etcd_pb2 import (
-    CompactionRequest,
-    DeleteRangeRequest,
-    PutRequest,
-    RangeRequest,
-    TxnRequest,
-)
-from quorate.wire.etcd.fast_encode import read_two_fields
 
 _KEY_FIELD_TAG = 0x0A
 

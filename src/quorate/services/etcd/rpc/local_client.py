@@ -14,12 +14,12 @@ from typing import Final
 
 from google.protobuf.message import Message
 
+from quorate.common.security.principal import Principal
 from quorate.net.grpc.api import Call, Method, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.security.principal import Principal
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.pipeline.async_handlers import LOW_WATER_BYTES, M, RpcError
-from quorate.wire.etcd import etcd_pb2 as pb
 
 WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
 MAX_RESPONSE_BYTES: Final = 32 << 20

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from quorate.net.grpc.api import Call, Method, StreamHandler
 from quorate.net.grpc.status import Code
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.pipeline.async_handlers import AsyncCall, RpcError, async_handler
 from quorate.services.etcd.rpc.local_client import LocalClient
-from quorate.wire.etcd import etcd_pb2 as pb
 
 RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 DELETE_RANGE_PATH: Final = "/etcdserverpb.KV/DeleteRange"

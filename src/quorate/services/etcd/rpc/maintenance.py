@@ -14,9 +14,11 @@ from contextlib import contextmanager
 from hashlib import sha256
 from typing import Final, TypeVar
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.net.grpc.api import Call, StreamHandler
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import Steps
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Group
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import build_buckets, hash_all, hash_kv
@@ -29,8 +31,6 @@ from quorate.services.etcd.rpc.member_info import MemberDirectory
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.export import StoreExport
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 
 ETCD_VERSION: Final = "3.5.33"
 """The etcd release whose behavior and error messages this service follows. Clients enable features based on it.

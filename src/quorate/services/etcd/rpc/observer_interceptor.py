@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
-from quorate.security.principal import OBSERVER_DENIED_MESSAGE
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import AuditSink
 from quorate.services.etcd.common.config import ADMIN_METHOD
 from quorate.services.etcd.rpc.require_leader import EndedStream
-from quorate.wire.etcd.errors import EtcdError
 
 MONITORING_METHODS: Final = frozenset(
     {

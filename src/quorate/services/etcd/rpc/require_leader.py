@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorate.net.grpc.api import Call, StreamHandler
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import Group
 from quorate.services.etcd.pipeline.decode import UnaryHandler
-from quorate.wire.etcd.errors import EtcdError
 
 MAX_NO_LEADER_TIMEOUTS = 3
 """Streams end after this many election timeouts without a leader, as in etcd."""

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd import etcd_pb2 as pb
 
 ROOT: Final = "root"
 """The name of the user that must exist while authentication is enabled, and of the role that permits everything."""

@@ -20,6 +20,8 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from google.protobuf.message import Message
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import (
     ROOT,
@@ -32,8 +34,6 @@ from quorate.services.etcd.store.auth_records import (
 )
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.services.etcd.store.permissions import ALL_KEYS, ANONYMOUS, NO_KEYS, UserPermissions
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 MAX_AUTH_STORE_BYTES: Final = 4 << 20
 """Limits the total size of all records, to roughly ten thousand users. The consistency check between nodes hashes all

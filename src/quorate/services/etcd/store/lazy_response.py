@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from quorate.runtime.steps import TURN_WORK, Steps, batches
+from quorate.common.runtime.steps import TURN_WORK, Steps, batches
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.fast_encode import bytes_field, bytes_field_prefix, integer_field
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.range import read_range, write_key_response, write_key_values
 from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.fast_encode import bytes_field, bytes_field_prefix, integer_field
 
 RESPONSE_COST: Final = 4
 """The cost of writing the response to one operation, in the units of `mvcc.costs`."""

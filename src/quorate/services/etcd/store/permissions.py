@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.mvcc.lease_table import WritePermission
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 LeaseKeyCheck: TypeAlias = Callable[[int, WritePermission], bool]
 """The signature of `Store.has_unwritable_key`."""

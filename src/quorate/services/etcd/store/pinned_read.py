@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from weakref import WeakSet
 
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.grpc.chunked_message import encode_part, part_held_bytes
-from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.store.result import Result
 

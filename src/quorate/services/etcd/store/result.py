@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.store.lazy_response import LazyResponse
-from quorate.wire.etcd.errors import EtcdError
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):

@@ -17,7 +17,7 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, ChunkLoader
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.key_value import KeyVersion

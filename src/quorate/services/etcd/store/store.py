@@ -23,8 +23,11 @@ from zlib import crc32
 import msgspec
 from google.protobuf.message import DecodeError
 
-from quorate.runtime import format_version
-from quorate.runtime.steps import TURN_WORK, Steps, run_to_completion, sort_keys
+from quorate.common.runtime import format_version
+from quorate.common.runtime.steps import TURN_WORK, Steps, run_to_completion, sort_keys
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, read_two_fields, varint
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
@@ -68,9 +71,6 @@ from quorate.services.etcd.store.txn import (
     put_bytes,
     sorted_lease_keys,
 )
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.wire.etcd.fast_encode import bytes_field, integer_field, read_two_fields, varint
 
 DELETE_BATCH_SIZE: Final = 2_000
 """Keys deleted per step, which takes about five milliseconds."""

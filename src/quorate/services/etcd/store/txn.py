@@ -17,7 +17,10 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
-from quorate.runtime.steps import STEP_ITEMS, Steps, batches, sort_keys
+from quorate.common.runtime.steps import STEP_ITEMS, Steps, batches, sort_keys
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.net.wire.etcd.fast_encode import integer_field
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion
@@ -26,9 +29,6 @@ from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.mvcc.range import parse_range_end
 from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.store import lazy_response
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.wire.etcd.fast_encode import integer_field
 
 MAX_COMPARE_COST: Final = 10_000
 """The compare cost that a transaction may spend without a pause, which is a few milliseconds. Each version costs one

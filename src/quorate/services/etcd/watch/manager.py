@@ -38,11 +38,12 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
 
+from quorate.common.runtime.memory import WATCHES, MemoryBudget
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.runtime.memory import WATCHES, MemoryBudget
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import Steps
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.config import GRPC_OVERHEAD_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
@@ -55,7 +56,6 @@ from quorate.services.etcd.watch.sender import EncodedWatchResponse, WatchSender
 from quorate.services.etcd.watch.stream import WatchStream
 from quorate.services.etcd.watch.unsynced_groups import UnsyncedGroups, aligned_start
 from quorate.services.etcd.watch.watcher_group import Watcher, WatcherGroup, WatchFilter, WatchStreamState
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 STREAM_OVERHEAD_BYTES: Final = 2 << 10
 """The memory charged for each Watch call."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence, Sized
 from typing import Final, TypeVar
 
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, varint
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
-from quorate.wire.etcd.fast_encode import bytes_field, integer_field, varint
 
 P = TypeVar("P", bound=Sized)
 

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.watcher_group import Watcher, WatchFilter, WatchStreamState
-from quorate.wire.etcd import etcd_pb2 as pb
 
 RANGE_IS_EMPTY: Final = "mvcc: watcher range is empty"
 _NOPUT: Final = pb.WatchCreateRequest.NOPUT

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from quorate.common.runtime.steps import STEP_ITEMS
 from quorate.net.grpc.api import Call
-from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.etcd.watch.range_index import RangeIndex
 from quorate.services.etcd.watch.responses import watch_id_field
 

@@ -17,10 +17,10 @@ from collections.abc import AsyncGenerator, Collection
 from functools import partial
 from typing import Final
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.slot_contexts import SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.objects.eventual.handoff import Handoffs, has_data, summarize
 from quorate.services.objects.eventual.messages import HandedOff, RangeSummary, Summaries
 from quorate.services.objects.eventual.monitor import ReplicationMonitor

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.objects.protocol.causal_token import limit_gaps
 from quorate.objects.protocol.eventual import Changes, decode_changes
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, Problem
 from quorate.objects.protocol.slot_contexts import SlotContext
-from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.objects.eventual.merkle import row_hash
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.placement import Placement, ReplicatedRange

@@ -9,10 +9,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
-from quorate.runtime.format_version import EVENTUAL_FORMAT
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.anti_entropy import AntiEntropy
 from quorate.services.objects.eventual.call_queues import BuiltIn, CallQueues, QueuedCall

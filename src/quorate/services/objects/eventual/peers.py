@@ -14,8 +14,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId
-from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.objects.eventual.messages import (
     Body,
     DescribeSpans,

@@ -25,11 +25,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import NodeId
 from quorate.crdt.context import Dot
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
 from quorate.objects.protocol.slot_contexts import SlotContexts
-from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.objects.eventual.merkle import MerkleTree, Span, slot_at, span_of, split_span
 from quorate.services.objects.eventual.messages import DescribeSpans, FetchedObjects, FetchObjects, SpanDescriptions
 from quorate.services.objects.eventual.peers import PeerChannel

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import key_slot
-from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.api import ConsistencyLevel, Group, ReadInfo
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.json_cache import JsonCache

@@ -11,10 +11,10 @@ from urllib.parse import quote
 
 import msgspec
 
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem, is_same_caller
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ConsistencyLevel, Group
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key

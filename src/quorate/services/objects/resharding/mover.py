@@ -23,7 +23,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.services.api import Group, RejectReason
 from quorate.services.common.shard_map import MoveObstacle, ShardId, SlotMove
 from quorate.services.objects.execution.background import BackgroundTasks

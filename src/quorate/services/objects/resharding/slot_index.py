@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from quorate.common.runtime.steps import Steps
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.runtime.steps import Steps
 from quorate.services.common.shard_map import ShardId, SlotMove
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows, Table

@@ -22,11 +22,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot, primary_slot
-from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.execution.call_queues import QueuedCall
 from quorate.services.objects.execution.result import (

@@ -30,9 +30,9 @@ from zlib import crc32
 
 import msgspec
 
+from quorate.common.runtime import format_version
+from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT, SHARDING_FORMAT
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.runtime import format_version
-from quorate.runtime.format_version import DEAD_LETTER_FORMAT, SHARDING_FORMAT
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import (

@@ -22,9 +22,9 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
-from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import check_batch_result

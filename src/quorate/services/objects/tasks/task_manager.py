@@ -20,9 +20,9 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Catalogue, Problem
 from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState, redact_url
-from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.objects.execution.result import (
     STRONG_READ,
     RequestResult,

@@ -25,6 +25,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import (
     UNKNOWN_TARGET,
     BatchResult,
@@ -37,7 +38,6 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.slots import key_slot
 from quorate.objects.protocol.task_info import redact_url
-from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks

@@ -21,11 +21,11 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ObjectName, TransactionResult
 from quorate.objects.protocol.slots import primary_slot
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.commits import FutureWaiter, submit_commit

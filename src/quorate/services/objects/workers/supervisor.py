@@ -21,6 +21,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias
 
+from quorate.common.runtime.log_config import LogConfig
 from quorate.objects.protocol.messages import (
     BatchResult,
     CallBatch,
@@ -35,7 +36,6 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
-from quorate.runtime.log_config import LogConfig
 
 _log = logging.getLogger(__name__)
 

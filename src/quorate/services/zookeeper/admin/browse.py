@@ -17,8 +17,10 @@ from itertools import islice, takewhile
 from types import MappingProxyType
 from typing import Final
 
-from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import STEP_ITEMS
+from quorate.net.wire.zookeeper.jute import JuteReader
+from quorate.net.wire.zookeeper.protocol import STAT, Stat
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
@@ -43,8 +45,6 @@ from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import STAT, Stat
 
 MAX_SCANNED_EPHEMERALS: Final = 50_000
 RECIPE_BY_MARKER: Final[Mapping[bytes, str]] = MappingProxyType(

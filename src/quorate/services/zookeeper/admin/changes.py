@@ -8,15 +8,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, cast
 
-from quorate.runtime.framing import FrameDecoder
-from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
-from quorate.services.zookeeper.server.connection import Connection
-from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit
-from quorate.services.zookeeper.store.store import Store
-from quorate.services.zookeeper.store.znode import is_valid_path
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.framing import FrameDecoder
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     PASSWORD_BYTES,
     REPLY_HEADER,
     ConnectRequest,
@@ -25,6 +20,11 @@ from quorate.wire.zookeeper.protocol import (
     Op,
     read_acl,
 )
+from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
+from quorate.services.zookeeper.server.connection import Connection
+from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.znode import is_valid_path
 
 TIMEOUT_S: Final = 10.0
 SESSION_TIMEOUT_MS: Final = 10_000

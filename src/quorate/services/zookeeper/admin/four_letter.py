@@ -24,8 +24,8 @@ from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
 from quorate._version import __version__
+from quorate.common.runtime.steps import TURN_WORK
 from quorate.net.listener import BACKLOG
-from quorate.runtime.steps import TURN_WORK
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.read_only import ReadOnlyMode

@@ -21,13 +21,13 @@ import ipaddress
 from collections.abc import Callable
 from typing import Final
 
-from quorate.runtime.random_source import RandomSource
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, Transport, principal_of
+from quorate.common.runtime.random_source import RandomSource
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport, principal_of
+from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.auth import digest_md5
 from quorate.services.zookeeper.auth.subject_name import format_subject
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.store.permissions import MAX_IDENTITIES_BYTES, NO_IDENTITIES, SUPERUSER
-from quorate.wire.zookeeper.errors import ErrorCode
 
 MAX_IDENTITIES: Final = 32
 """Limits the identities that a client can add to one connection."""

@@ -17,12 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.net.wire.zookeeper.protocol import Op
 from quorate.services.zookeeper.backup.data_tree import DIGEST_VERSION, DataTree, format_path
 from quorate.services.zookeeper.backup.errors import DataDirError, IncompleteSnapshotError
 from quorate.services.zookeeper.backup.log_file import LogEnd, read_records
 from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import Op
 
 VERSION_DIR: Final = "version-2"
 EPOCH_SHIFT: Final = 32

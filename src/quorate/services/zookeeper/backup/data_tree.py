@@ -18,8 +18,8 @@ from zlib import crc32
 
 import msgspec
 
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import Op
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.net.wire.zookeeper.protocol import Op
 
 CONTAINER_OWNER: Final = -(1 << 63)
 """The stored owner of a container."""

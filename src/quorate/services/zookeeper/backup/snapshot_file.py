@@ -14,10 +14,10 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final
 
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.services.zookeeper.backup.data_tree import DIGEST_VERSION, DataNode, DataTree
 from quorate.services.zookeeper.backup.errors import DataDirError, IncompleteSnapshotError
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
 
 _MAGIC_AND_VERSION: Final = b"ZKSN\0\0\0\2"
 _HEADER_BYTES: Final = 16

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.common.runtime.steps import STEP_ITEMS
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, pack_acl, read_acl
 from quorate.services.zookeeper.backup.data_dir import EPOCH_SHIFT, ReplayedState
 from quorate.services.zookeeper.backup.data_tree import (
     CONTAINER_OWNER,
@@ -36,8 +38,6 @@ from quorate.services.zookeeper.store.snapshot import (
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, RESERVED_PATHS
 from quorate.services.zookeeper.store.znode import MAX_PATH_BYTES, is_valid_path
-from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, pack_acl, read_acl
 
 _NO_NODE: Final = -1
 """The owner of an imported session, until its client connects."""

@@ -17,16 +17,16 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import ReconfigRequest
 from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Membership
 from quorate.services.zookeeper.reconfig.publisher import POLL_INTERVAL_S, ConfigPublisher
 from quorate.services.zookeeper.reconfig.servers import plan_changes
 from quorate.services.zookeeper.server.connection import Connection, ConnectionState
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import RequestError
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import ReconfigRequest
 
 SETTLE_TIMEOUT_MS: Final = 2_000
 """How long a request waits for an earlier membership change to finish."""

@@ -15,7 +15,7 @@ import ipaddress
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import ClusterAdmin, Group, Membership
 from quorate.services.zookeeper.reconfig.servers import Server, format_config, parse_config
 from quorate.services.zookeeper.store import commands

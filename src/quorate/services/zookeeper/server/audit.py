@@ -7,10 +7,10 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.net.wire.zookeeper.protocol import MULTI_HEADER, Op, read_acl
 from quorate.services.api import AuditSink
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import MULTI_HEADER, Op, read_acl
 
 MAX_LOGGED_OPERATIONS: Final = 20
 """Maximum number of operations that are logged for one multi."""

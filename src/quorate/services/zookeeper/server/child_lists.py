@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
+from quorate.net.wire.zookeeper.jute import pack_strings
 from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.jute import pack_strings
 
 NAME_BATCH_SIZE: Final = 1_000
 """Number of child names that are encoded in one step."""

@@ -25,10 +25,20 @@ from functools import partial
 from struct import Struct
 from typing import Final, Protocol, cast
 
+from quorate.common.runtime.format_version import ZNODE_EDIT_FORMAT, ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.steps import TURN_WORK, Steps
+from quorate.common.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.runtime.format_version import ZNODE_EDIT_FORMAT, ZOOKEEPER_ACL_FORMAT
-from quorate.runtime.steps import TURN_WORK, Steps
-from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
+    PING_XID,
+    AuthPacket,
+    ConnectRequest,
+    ConnectResponse,
+    Op,
+    ReconfigRequest,
+)
 from quorate.services.api import AuditSink
 from quorate.services.zookeeper.auth.authenticator import AuthenticationError, Authenticator
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS
@@ -46,9 +56,6 @@ from quorate.services.zookeeper.store.commands import EDIT_ZNODE, read_operation
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import PING_XID, AuthPacket, ConnectRequest, ConnectResponse, Op, ReconfigRequest
 
 FRAME_HEADER: Final = Struct(">iii")
 """Length, xid, operation."""
@@ -285,7 +292,7 @@ class Connection(asyncio.Protocol):
         self.pause(PauseReason.SLOW_CLIENT)
 
     def on_budget_exceeded(self) -> None:
-        """Abort the connection because the shared buffer limit is exceeded (see `quorate.runtime.memory`)."""
+        """Abort the connection because the shared buffer limit is exceeded (see `quorate.common.runtime.memory`)."""
         self.fail("unsent", "is the slowest client, and the total buffer limit for all clients is exceeded")
 
     def resume_writing(self) -> None:

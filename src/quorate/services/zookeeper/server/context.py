@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from typing import Final, Generic, TypeVar
 
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.log_throttle import LogLimiter
+from quorate.common.runtime.memory import BUFFERS
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.runtime.log_throttle import LogLimiter
-from quorate.runtime.memory import BUFFERS
 from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy

@@ -17,19 +17,11 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.runtime.steps import Steps
-from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
-from quorate.services.zookeeper.server.context import ServerContext
-from quorate.services.zookeeper.server.watches import WatchKind
-from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, sort_in_steps
-from quorate.services.zookeeper.store.descendant_count import MAX_CONCURRENT_COUNTS, count_descendants
-from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
-from quorate.services.zookeeper.store.tree import StoreBusy
-from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.steps import Steps
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
+from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     STAT,
@@ -42,6 +34,14 @@ from quorate.wire.zookeeper.protocol import (
     WatcherEvent,
     pack_acl,
 )
+from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.context import ServerContext
+from quorate.services.zookeeper.server.watches import WatchKind
+from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, sort_in_steps
+from quorate.services.zookeeper.store.descendant_count import MAX_CONCURRENT_COUNTS, count_descendants
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
+from quorate.services.zookeeper.store.tree import StoreBusy
+from quorate.services.zookeeper.store.znode import Znode
 
 WRITE_OPS: Final = frozenset(
     int(op)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Protocol
 
-from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.services.zookeeper.store.store import Store
 
 

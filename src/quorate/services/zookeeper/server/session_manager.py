@@ -10,6 +10,8 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
 from quorate.services.common.expiry import ExpiryManager
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server.connection import Connection, ConnectionState
@@ -20,8 +22,6 @@ from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_limit import SessionLimit
 from quorate.services.zookeeper.server.write_batcher import WriteBatcher
 from quorate.services.zookeeper.store import commands
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
 
 LOG: Final = logging.getLogger("quorate.zookeeper")
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from struct import error as struct_error
 from typing import Final
 
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import MULTI_HEADER, Op
 from quorate.services.zookeeper.server.connection import PendingWrite
 from quorate.services.zookeeper.store.commands import read_operation
 from quorate.services.zookeeper.store.tree import ZnodeTree
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import MULTI_HEADER, Op
 
 ZNODE_OVERHEAD_BYTES: Final = 300
 """Approximate memory that a znode uses in addition to its path, data and ACL."""

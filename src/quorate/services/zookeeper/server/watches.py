@@ -23,8 +23,8 @@ import enum
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, TypeVar
 
-from quorate.runtime.memory import WATCHES, MemoryBudget
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.memory import WATCHES, MemoryBudget
+from quorate.common.runtime.steps import Steps
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.tree import EventItem
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from quorate.net.wire.zookeeper.protocol import Op
 from quorate.services.api import Cost, Flows
 from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.pending_requests import Waiter
 from quorate.services.zookeeper.store.commands import read_operation
-from quorate.wire.zookeeper.protocol import Op
 
 BYTES_PER_OPERATION: Final = 32
 """The frontend does not decode a multi, so it counts one operation per this many bytes."""

@@ -16,9 +16,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.net.wire.zookeeper.protocol import MAX_ACL_ENTRIES, AclEntry, pack_acl, read_acl_count
 from quorate.services.zookeeper.store.permissions import MAX_IDENTITIES_BYTES, Identities, parse_network
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import MAX_ACL_ENTRIES, AclEntry, pack_acl, read_acl_count
 
 MAX_EXPANSION_BYTES: Final = 16 << 10
 """An ACL is invalid if its `auth` entries expand to more than this, so that a small request cannot use much memory."""

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
+from quorate.net.wire.zookeeper.protocol import STAT
 from quorate.services.zookeeper.store.costs import sort_in_steps
 from quorate.services.zookeeper.store.tree import (
     CHILDREN_CHANGED,
@@ -27,7 +28,6 @@ from quorate.services.zookeeper.store.tree import (
     record_child_deletions,
 )
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode, is_valid_name
-from quorate.wire.zookeeper.protocol import STAT
 
 SIBLING_BATCH_SIZE: Final = 150
 """The number of paths to pass to one call. They take about 0.1 ms."""

@@ -15,9 +15,9 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import Op
 from quorate.services.zookeeper.store.permissions import Identities
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import Op
 
 COMMAND_HEADER: Final = Struct(">qqi")
 """session id, session epoch, operation."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import STAT, EventType
 from quorate.services.zookeeper.store.tree import Result, ZnodeTree, error_result
 from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import STAT, EventType
 
 CONFIG_PATH: Final = b"/zookeeper/config"
 

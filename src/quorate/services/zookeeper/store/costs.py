@@ -1,6 +1,7 @@
 """Work budgets for ZooKeeper commands that are applied incrementally.
 
-A long command runs in steps (see `quorate.runtime.steps`). One work unit is roughly the time to create one znode.
+A long command runs in steps (see `quorate.common.runtime.steps`). One work unit is roughly the time to create one
+znode.
 """
 
 from __future__ import annotations
@@ -8,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from quorate.runtime.steps import Steps, sort_keys
+from quorate.common.runtime.steps import Steps, sort_keys
 
 WORK_PER_STEP: Final = 50
 """A command should yield after this many work units."""
 WORK_PER_APPLY: Final = 250
 """`Store.apply` returns after about this many work units, or roughly 2 ms."""
 SORT_CHUNK_COST: Final = 100
-"""The work units for sorting one chunk of paths in `quorate.runtime.steps`."""
+"""The work units for sorting one chunk of paths in `quorate.common.runtime.steps`."""
 ACL_BYTES_PER_WORK_UNIT: Final = 32
 """Parsing an ACL costs one work unit for this many bytes, which is the size of an `ip` entry."""
 MIN_LONG_ACL_BYTES: Final = 256

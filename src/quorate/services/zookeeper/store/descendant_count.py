@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.runtime.steps import STEP_ITEMS, Steps
+from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.zookeeper.store.tree import ZnodeTree
 from quorate.services.zookeeper.store.znode import Znode
 

@@ -1,6 +1,7 @@
 """Decodes and applies the most frequent ZooKeeper writes, setData and create, without a `JuteReader`.
 
-These handlers are not methods of `Store`, because that class cannot be compiled (see `quorate.compilation.modules`).
+These handlers are not methods of `Store`, because that class cannot be compiled (see
+`quorate.common.compilation.modules`).
 """
 
 from __future__ import annotations
@@ -9,11 +10,11 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final
 
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.services.zookeeper.store.acls import MAX_CACHED_ACL_BYTES, AclCache
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT
 from quorate.services.zookeeper.store.permissions import Identities
 from quorate.services.zookeeper.store.tree import Result, ZnodeTree
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
 
 _unpack_int: Final = Struct(">i").unpack_from
 

@@ -15,7 +15,10 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final, TypeAlias
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.net.wire.zookeeper.protocol import MULTI_END, MULTI_HEADER, Op
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.bulk_children import (
     SIBLING_BATCH_SIZE,
@@ -37,9 +40,6 @@ from quorate.services.zookeeper.store.tree import (
     ZnodeTree,
     error_result,
 )
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import MULTI_END, MULTI_HEADER, Op
 
 MAX_MULTI_EXPANSION_BYTES: Final = 1 << 20
 """Once `auth` entries have added this much to the distinct ACLs of a multi, further ones are invalid."""

@@ -16,8 +16,8 @@ from functools import lru_cache
 from typing import Final
 from zlib import crc32
 
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, pack_acl
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, pack_acl
 
 OPEN_ACL: Final = pack_acl(OPEN_ACL_UNSAFE)
 MAX_IDENTITIES_BYTES: Final = 4096

@@ -23,13 +23,13 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.runtime.steps import STEP_ITEMS
+from quorate.common.runtime.steps import STEP_ITEMS
+from quorate.net.wire.zookeeper.protocol import STAT
 from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, ChunkLoader
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, ZnodeTree
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
-from quorate.wire.zookeeper.protocol import STAT
 
 FORMAT_VERSION: Final = 3
 READABLE_VERSIONS: Final = (1, 2, 3)

@@ -28,8 +28,11 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from quorate.runtime import format_version
-from quorate.runtime.steps import Steps
+from quorate.common.runtime import format_version
+from quorate.common.runtime.steps import Steps
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, Op
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, ephemeral_events
 from quorate.services.zookeeper.store.commands import (
@@ -57,9 +60,6 @@ from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotLoade
 from quorate.services.zookeeper.store.subtree_quotas import UsageUnknown
 from quorate.services.zookeeper.store.tree import EventItem, Result, ZnodeTree, error_result
 from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, Op
 
 _unpack_int: Final = Struct(">i").unpack_from
 _unpack_header: Final = COMMAND_HEADER.unpack_from

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Final, TypeAlias
 
-from quorate.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps
+from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
-from quorate.wire.zookeeper.jute import pack_buffer
 
 QUOTA_ROOT: Final = b"/zookeeper/quota"
 LIMITS_NAME: Final = b"zookeeper_limits"

@@ -33,6 +33,8 @@ from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import STAT, EventType
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
@@ -45,8 +47,6 @@ from quorate.services.zookeeper.store.znode import (
     is_valid_name,
     is_valid_path,
 )
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import STAT, EventType
 
 EventItem: TypeAlias = tuple[int, bytes, bytes]
 """(EventType, path, the znode's ACL at the time of the event). The ACL decides which watchers are notified, and it may

@@ -1,7 +1,7 @@
 """The in-memory representation of a znode, and ZooKeeper's rules for its path and name.
 
 `Znode` is not in `tree` because that module is compiled to native code and this class cannot be (see
-`quorate.compilation.modules`).
+`quorate.common.compilation.modules`).
 
 Paths in the tree were validated when they were created, so only new names and paths that were not found need to be
 checked.

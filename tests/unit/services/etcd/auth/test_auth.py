@@ -11,13 +11,13 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
+from quorate.common.security.ca import CertificateAuthority
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.security.ca import CertificateAuthority
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.config import EtcdConfig
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.auth_client import ALL_KEYS, READ, READWRITE, WRITE, AuthClient, response_or_error
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.unit.services.etcd.lease.test_leases import KeepAliveStream, leader_isolated, wait_some_ticks

@@ -22,6 +22,8 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.etcd.auth import passwords
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.jwt_tokens import JwtTokens, load_jwt_config
@@ -33,8 +35,6 @@ from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import apply_all, finish_compaction
 from tests.support.etcd.watch_harness import create_request, watch_harness

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.runtime.steps import run_to_completion
+from quorate.common.runtime.steps import run_to_completion
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.backup.bbolt.reader import open_database
 from quorate.services.etcd.backup.bbolt.writer import Bucket, DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import (
@@ -21,7 +22,6 @@ from quorate.services.etcd.backup.bbolt_export import (
 from quorate.services.etcd.backup.bbolt_import import load_state
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import apply_all, encode_command
 
 ALL_KEYS_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0")

@@ -15,8 +15,8 @@ from functools import partial
 import grpc
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.lease import keepalive
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
 

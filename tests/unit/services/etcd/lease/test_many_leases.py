@@ -7,11 +7,13 @@ from collections.abc import Callable
 
 import pytest
 
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.grpc.api import StreamHandler
 from quorate.net.grpc.status import Code
-from quorate.runtime.scheduler import Scheduler
-from quorate.security.principal import AuthMethod, Principal
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.common import expiry, expiry_queue, keepalive_batches
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.lease import Lessor, keepalive, lessor
@@ -19,8 +21,6 @@ from quorate.services.etcd.lease.lessor import LeaseListEncoder
 from quorate.services.etcd.lease.time_to_live import TtlQuery
 from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import make_authenticator

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.node.replication.admission import OPERATION_COST, SCANNED_PER_MS, WINDOW
 from quorate.services.api import Cost, RejectReason
 from quorate.services.etcd.rpc.kv import KvServer
@@ -15,8 +17,6 @@ from quorate.services.etcd.store.txn import (
     MAX_UNTHROTTLED_VERSIONS,
     MIN_SCAN_OPERATIONS,
 )
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
 
 MAX_IN_FLIGHT_OPS = WINDOW // OPERATION_COST

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.consensus.api.replica import Leadership, Role
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
 from quorate.services.api import RejectReason
 from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.store.result import Result
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import TIMEOUT_MS, FakeProposal, PipelineHarness
 
 # --- commands ---------------------------------------------------------------------------------

@@ -7,18 +7,18 @@ from functools import partial
 import pytest
 from google.protobuf.message import Message
 
+from quorate.common.runtime.memory import READS, RESPONSES, MemoryBudget
+from quorate.common.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.runtime.memory import READS, RESPONSES, MemoryBudget
-from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority
-from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.large_reads import MAX_ACTIVE_PER_CONNECTION, MAX_SHORT_READ_COST, ROUND_ROBIN_WIDTH
 from quorate.services.etcd.pipeline.read_queue import CLIENT_TIMEOUT_MS, VERSIONS_PER_MS
 from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import TIMEOUT_MS, FakeUnaryCall, PipelineHarness
 from tests.support.etcd.store_helpers import put
 

@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.fast_encode import bytes_field
 from quorate.services.etcd.pipeline import validation
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.fast_encode import bytes_field
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested, put, read
 from tests.support.etcd.servers import EtcdApiCluster
 

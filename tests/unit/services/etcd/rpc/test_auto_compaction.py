@@ -8,12 +8,12 @@ from functools import partial
 import pytest
 
 from quorate.consensus.api.replica import Leadership, Role
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.auth_client import AuthClient
 from tests.support.etcd.frontend_cluster import running_frontends

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from quorate.runtime.scheduler import Scheduler
+from quorate.common.runtime.scheduler import Scheduler
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.rpc import maintenance
 from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, MaintenanceServer
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import put

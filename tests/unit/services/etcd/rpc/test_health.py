@@ -5,8 +5,8 @@ from __future__ import annotations
 import grpc
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.etcd.servers import EtcdApiCluster
 

@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.rpc import lock_election
 from quorate.services.etcd.rpc.local_client import LocalClient
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.servers import EtcdApiCluster

@@ -10,11 +10,11 @@ import grpc
 import msgspec
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
 from quorate.services.etcd.rpc.cluster import ADDRESS_CHANGE_MESSAGE
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 
 CLUSTER, MAINTENANCE = "/etcdserverpb.Cluster/Member", "/etcdserverpb.Maintenance/"

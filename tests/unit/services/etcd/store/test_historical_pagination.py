@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.common import sorted_keys
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import apply, decode_result, finish_compaction, put, read
 
 DESCEND = pb.RangeRequest.DESCEND

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.store import MAX_ALARMS, MAX_APPLY_COST, OPERATION_COST, Store
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.store_helpers import (
     apply,
     apply_all,

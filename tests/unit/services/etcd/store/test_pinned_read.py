@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from quorate.runtime.steps import TURN_WORK, run_to_completion, sort_keys
+from quorate.common.runtime.steps import TURN_WORK, run_to_completion, sort_keys
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import apply, decode_result, encode_command, finish_compaction, put
 
 FULL_RANGE: dict[str, Any] = {"key": b"k", "range_end": b"l"}

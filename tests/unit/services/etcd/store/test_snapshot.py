@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.runtime.format_version import UnknownFormatError
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import apply, finish_compaction, put
 
 PACK = msgspec.msgpack.encode

@@ -10,14 +10,14 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
+from quorate.net.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.store.txn import is_read_only
-from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import (

@@ -23,7 +23,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from quorate.runtime.steps import run_to_completion
+from quorate.common.runtime.steps import run_to_completion
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.common import sorted_keys
 from quorate.services.etcd.mvcc import range as mvcc_range
 from quorate.services.etcd.mvcc import read_view, revision_log
@@ -31,7 +32,6 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.snapshot import SnapshotWriter
 from quorate.services.etcd.store.store import CompactedError, Store
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import RESPONSE_TYPES, apply_all, decode_result, encode_command
 from tests.support.etcd.store_model import ModelError, StoreModel
 from tests.support.marks import thorough

@@ -11,8 +11,8 @@ import grpc
 import pytest
 
 from quorate.net.grpc.client.channel import Channel
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.watch_harness import create_request, events_of
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.watch import bulk_fanout, manager
 from quorate.services.etcd.watch.unsynced_groups import aligned_start
 from quorate.services.etcd.watch.watcher_group import Watcher
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.watch_harness import (
     WatchClient,
     WatchHarness,

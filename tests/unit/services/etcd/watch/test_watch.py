@@ -12,12 +12,12 @@ import pytest
 
 from quorate.net.grpc.api import StreamingMethod
 from quorate.net.grpc.status import Code
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.pipeline.async_handlers import RpcError
 from quorate.services.etcd.rpc.local_client import WATCH_PATH, LocalClient
 from quorate.services.etcd.watch import bulk_fanout
 from quorate.services.etcd.watch.manager import STREAM_OVERHEAD_BYTES
 from quorate.services.etcd.watch.watcher_group import Watcher
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.watch_harness import WatchHarness, compact, delete, events_of, put, puts_in_one_txn
 from tests.support.etcd.watch_harness import watch_harness as open_harness

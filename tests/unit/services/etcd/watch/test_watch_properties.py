@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.watch import bulk_fanout, event_batch, manager, sender, watcher_group
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
-from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.watch_harness import WatchClient, WatchHarness, compact, delete, put, puts_in_one_txn
 from tests.support.etcd.watch_harness import watch_harness as open_harness
 from tests.unit.services.etcd.watch.test_range_index import contains

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
-from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.table import Table
 from quorate.services.objects.resharding import slot_index

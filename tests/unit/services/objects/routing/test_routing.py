@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
+from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.session_token import parse_token
@@ -18,7 +19,7 @@ from quorate.services.api import ConsistencyLevel, FrontendConfig
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
-from quorate.services.objects.http import HttpListener
+from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.resharding.mover import SlotMover
 from quorate.services.objects.routing.messages import SubmitCommand
 from quorate.services.objects.routing.shard_client import RequestLost
@@ -34,7 +35,6 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.transactions.resolution import Resolver
-from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cluster
 
 T = TypeVar("T")

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
 from quorate.services.objects.shard import ShardFrontend
-from quorate.simulation.runtime.machine import EPOCH_MS
 from tests.support.objects_cluster import Cell, Cluster
 
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from quorate.runtime.format_version import ZNODE_EDIT_FORMAT
+from quorate.common.runtime.format_version import ZNODE_EDIT_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
 from quorate.services.common.browse import KEY_CHANGED
 from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit, write
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
 from tests.support.zookeeper.frontend_cluster import Cluster, FakeGroup, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
+from quorate.net.wire.zookeeper.protocol import Create, Op, PathAndMode, PathAndWatch
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS, ZooKeeperConfig
-from quorate.wire.zookeeper.protocol import Create, Op, PathAndMode, PathAndWatch
 from tests.support.zookeeper import frontend_cluster
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient

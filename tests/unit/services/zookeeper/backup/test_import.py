@@ -20,12 +20,12 @@ from click.testing import CliRunner, Result
 from quorate.cli.common.errors import CommandError
 from quorate.cli.main import main
 from quorate.cli.ops.migration.zookeeper_data_dir import LoadedDataDir, load_zookeeper_dir
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import AclEntry, Create, Op, PathAndWatch, SetACL, Stat
 from quorate.services.zookeeper.backup.log_file import read_records
 from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import AclEntry, Create, Op, PathAndWatch, SetACL, Stat
 from tests.support.fixtures.process_cluster import MakeCluster, make_cluster
 from tests.support.marks import thorough
 from tests.support.zookeeper.migration import SAMPLE_DIR, TTL_MS, read_tree, tree_of

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import ReconfigRequest
 from quorate.services.api import Member, Membership, MembershipChanges
 from quorate.services.zookeeper.reconfig.servers import format_config, parse_config, plan_changes
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.config_znode import CONFIG_PATH
 from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import ReconfigRequest
 
 MEMBERSHIP = Membership(
     26,

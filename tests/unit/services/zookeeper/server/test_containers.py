@@ -7,12 +7,9 @@ from collections.abc import Callable, Coroutine
 
 import pytest
 
-from quorate.services.zookeeper.server.container_reaper import SCAN_BATCH_SIZE, SCAN_INTERVAL_MS, ContainerReaper
-from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.tree import CONTAINER
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader
+from quorate.net.wire.zookeeper.protocol import (
     PING_XID,
     Create,
     Delete,
@@ -22,6 +19,9 @@ from quorate.wire.zookeeper.protocol import (
     Stat,
     pack_multi,
 )
+from quorate.services.zookeeper.server.container_reaper import SCAN_BATCH_SIZE, SCAN_INTERVAL_MS, ContainerReaper
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.tree import CONTAINER
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.store_helpers import Writer

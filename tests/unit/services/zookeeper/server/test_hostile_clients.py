@@ -9,13 +9,8 @@ import asyncio
 
 import pytest
 
-from quorate.services.zookeeper.auth.authenticator import MAX_IDENTITIES
-from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
-from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
-from quorate.services.zookeeper.server.handlers import MAX_MULTI_READ_OPERATIONS
-from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
+from quorate.net.wire.zookeeper.protocol import (
     MAX_ACL_ENTRIES,
     MULTI_END,
     MULTI_HEADER,
@@ -31,6 +26,11 @@ from quorate.wire.zookeeper.protocol import (
     SetWatches,
     pack_multi,
 )
+from quorate.services.zookeeper.auth.authenticator import MAX_IDENTITIES
+from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
+from quorate.services.zookeeper.server.handlers import MAX_MULTI_READ_OPERATIONS
+from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
 from tests.support.zookeeper.frontend_cluster import Cluster, Node, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

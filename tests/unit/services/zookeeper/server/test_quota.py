@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

@@ -9,13 +9,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.runtime.steps import TURN_WORK, Steps, run_to_completion
-from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
-from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, ReplyParts, encode_event
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.steps import TURN_WORK, Steps, run_to_completion
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     OPEN_ACL_UNSAFE,
@@ -33,6 +31,8 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
     read_acl,
 )
+from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, ReplyParts, encode_event
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

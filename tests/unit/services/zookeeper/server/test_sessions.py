@@ -7,11 +7,11 @@ import asyncio
 import msgspec
 import pytest
 
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server.connection import ConnectionState
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from tests.support.zookeeper.frontend_cluster import SESSION_TIMEOUTS, Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runtime.log_throttle import LogLimiter
+from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.services.zookeeper.server.stats import ServerStats
 
 

@@ -7,11 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import AclEntry, Create, Op, pack_multi
 from quorate.services.zookeeper.server import handlers
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import AclEntry, Create, Op, pack_multi
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

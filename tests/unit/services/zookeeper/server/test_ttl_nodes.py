@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.services.zookeeper.server.container_reaper import ContainerReaper, WriteAges
-from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.store import Store
-from quorate.services.zookeeper.store.tree import MAX_TTL_MS, SEQUENTIAL_TTL, TTL
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader
+from quorate.net.wire.zookeeper.protocol import (
     Create,
     CreateTTL,
     Delete,
@@ -21,6 +17,10 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
     read_multi_results,
 )
+from quorate.services.zookeeper.server.container_reaper import ContainerReaper, WriteAges
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.tree import MAX_TTL_MS, SEQUENTIAL_TTL, TTL
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.store_helpers import Writer

@@ -5,8 +5,8 @@ An event arrives exactly once, before any reply that reflects the change, and is
 
 from __future__ import annotations
 
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import Delete, EventType, Op, PathAndMode, PathAndWatch, SetWatches
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import Delete, EventType, Op, PathAndMode, PathAndWatch, SetWatches
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 

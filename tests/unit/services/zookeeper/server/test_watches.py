@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.runtime.memory import MemoryBudget
-from quorate.runtime.steps import run_to_completion
+from quorate.common.runtime.memory import MemoryBudget
+from quorate.common.runtime.steps import run_to_completion
 from quorate.services.zookeeper.server.watches import (
     NODE_CHILDREN_CHANGED,
     NODE_CREATED,

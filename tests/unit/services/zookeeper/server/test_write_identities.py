@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.protocol import AclEntry, AuthPacket, Create, Op, SetData, pack_multi
 from quorate.services.zookeeper.admin.changes import delete
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import AclEntry, AuthPacket, Create, Op, SetData, pack_multi
 from tests.support.zookeeper.frontend_cluster import Cluster, FakeGroup, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 

@@ -6,6 +6,8 @@ from itertools import repeat
 
 import pytest
 
+from quorate.net.wire.zookeeper.jute import pack_buffer
+from quorate.net.wire.zookeeper.protocol import Check, Create, Delete, MultiItem, Op, pack_multi
 from quorate.services.zookeeper.store.bulk_children import (
     create_siblings,
     delete_ephemerals,
@@ -16,8 +18,6 @@ from quorate.services.zookeeper.store.bulk_children import (
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, StoreBusy
-from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import Check, Create, Delete, MultiItem, Op, pack_multi
 from tests.support.zookeeper.store_helpers import SESSION, Writer
 
 ZXID, TIME_MS = 99, 7

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
-from quorate.services.zookeeper.store.store import Store
-from quorate.services.zookeeper.store.tree import EventItem, Result, StoreBusy
-from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import JuteReader
+from quorate.net.wire.zookeeper.protocol import (
     Check,
     Create,
     Delete,
@@ -20,6 +16,10 @@ from quorate.wire.zookeeper.protocol import (
     SetWatches,
     pack_multi,
 )
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.tree import EventItem, Result, StoreBusy
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer, apply_all

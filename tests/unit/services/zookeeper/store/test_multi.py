@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper.store.tree import Result
-from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import JuteReader
+from quorate.net.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     OPEN_ACL_UNSAFE,
@@ -21,6 +20,7 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
     read_multi_results,
 )
+from quorate.services.zookeeper.store.tree import Result
 from tests.support.zookeeper.store_helpers import Writer
 
 

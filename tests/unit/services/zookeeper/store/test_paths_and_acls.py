@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.net.wire.zookeeper.jute import NULL, JuteReader
+from quorate.net.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL
 from quorate.services.zookeeper.store.znode import is_valid_path
-from quorate.wire.zookeeper.jute import NULL, JuteReader
-from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl
 
 
 @pytest.mark.parametrize(

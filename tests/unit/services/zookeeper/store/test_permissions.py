@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.services.zookeeper.server.audit import multi_error
-from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, SUPERUSER, Identities, Permission
-from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import NULL, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import NULL, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     AclEntry,
     Check,
@@ -23,6 +19,10 @@ from quorate.wire.zookeeper.protocol import (
     pack_acl,
     pack_multi,
 )
+from quorate.services.zookeeper.server.audit import multi_error
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, SUPERUSER, Identities, Permission
+from quorate.services.zookeeper.store.store import Store
 from tests.support.zookeeper.store_helpers import Writer, apply_all
 
 ANN = Identities([(b"ip", b"10.1.2.3"), (b"digest", b"ann:hash")])

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.net.wire.zookeeper.protocol import Create, Op
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.commands import SESSION_ENDED, SESSION_OPENED, session_event
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.protocol import Create, Op
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
 BAD_ARGUMENTS, SESSION_EXPIRED, AUTH_FAILED, SESSION_MOVED = -8, -112, -115, -118

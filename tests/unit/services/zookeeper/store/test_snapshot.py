@@ -9,11 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.runtime.format_version import UnknownFormatError
-from quorate.services.zookeeper.store import commands, snapshot
-from quorate.services.zookeeper.store.snapshot import SnapshotLoader
-from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.net.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     AclEntry,
     Check,
@@ -25,6 +22,9 @@ from quorate.wire.zookeeper.protocol import (
     SetData,
     pack_multi,
 )
+from quorate.services.zookeeper.store import commands, snapshot
+from quorate.services.zookeeper.store.snapshot import SnapshotLoader
+from quorate.services.zookeeper.store.store import Store
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
 PATHS = [b"/a", b"/b", b"/a/a", b"/a/b", b"/b/a", b"/b/b", b"/a/a/a", b"/a/a/b", b"/b/b/c"]

@@ -9,11 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.permissions import OPEN_ACL
-from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import (
+from quorate.net.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     STAT,
     AclEntry,
@@ -26,6 +23,9 @@ from quorate.wire.zookeeper.protocol import (
     pack_acl,
     pack_multi,
 )
+from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
+from quorate.services.zookeeper.store.store import Store
 from tests.support.zookeeper.store_helpers import SESSION, Writer
 
 MARSHALLING, UNIMPLEMENTED, BAD_ARGUMENTS = -5, -6, -8

@@ -12,14 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.services.zookeeper.store import commands, descendant_count
-from quorate.services.zookeeper.store.store import Store
-from quorate.services.zookeeper.store.subtree_quotas import MAX_QUOTA_DEPTH, QUOTA_ROOT
-from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import (
+from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteReader
+from quorate.net.wire.zookeeper.protocol import (
     Create,
     CreateTTL,
     Delete,
@@ -29,6 +25,10 @@ from quorate.wire.zookeeper.protocol import (
     pack_multi,
     read_multi_results,
 )
+from quorate.services.zookeeper.store import commands, descendant_count
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.subtree_quotas import MAX_QUOTA_DEPTH, QUOTA_ROOT
+from quorate.services.zookeeper.store.znode import Znode
 from tests.support.zookeeper.store_helpers import PASSWORD, Writer, apply_all
 
 LIMITS, STATS = b"/zookeeper_limits", b"/zookeeper_stats"

@@ -20,9 +20,9 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from quorate.common.runtime.steps import Steps
+from quorate.common.security.allow_list import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.steps import Steps
-from quorate.security.allow_list import AllowList
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.api.discovery.definitions import (

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.runtime.steps import Steps
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.definitions import (
     CatalogCheckBody,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult
-from quorate.runtime.steps import Steps
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.json_forms import Json, check_json, instance_json
 from quorate.services.consul.api.discovery.listing import (

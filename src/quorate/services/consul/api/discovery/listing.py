@@ -7,8 +7,8 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate.runtime.memory import RESPONSES
-from quorate.runtime.steps import Steps, batches, run_to_completion
+from quorate.common.runtime.memory import RESPONSES
+from quorate.common.runtime.steps import Steps, batches, run_to_completion
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.request import Request

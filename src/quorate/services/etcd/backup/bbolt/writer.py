@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
-from quorate.runtime.steps import STEP_BYTES, TURN_WORK, Steps
+from quorate.common.runtime.steps import STEP_BYTES, TURN_WORK, Steps
 from quorate.services.etcd.backup.bbolt.pages import (
     BUCKET_HEADER,
     BUCKET_LEAF_FLAG,

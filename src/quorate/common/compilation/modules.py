@@ -1,0 +1,232 @@
+"""Lists the modules that mypyc compiles, and explains why the others are excluded.
+
+These are excluded from `MODULE_GROUPS` although a node spends time in them:
+
+- Definitions of `msgspec.Struct`. msgspec reads the annotations when a class is created, and mypyc does not keep them.
+- `consensus`. It works once per entry, and an entry holds hundreds of commands.
+- `net.http2.headers` and `net.grpc.server.request_headers`. They create objects without calling `__init__`, which
+  mypyc's classes do not support. A connection decodes each header block only once and caches it.
+- Classes with subclasses in uncompiled modules, such as the services' stores, and `typing` protocols that are used as
+  base classes, such as those in `net.grpc.api`.
+- Exceptions whose base class is one of our uncompiled exceptions. mypyc 2.5 stores their `__dict__` and their weak
+  references in the same field, which crashes the garbage collector.
+- `net.http1.server`. Values that h11 declares as `bytes` are often a `bytearray`, for which compiled code raises
+  `TypeError`. Also, an `await` in a `finally` block re-raised an exception that had been handled long before.
+- The router, the HTTP API and most of `workers` in `services.objects`. Compiling them made calls at the leader less
+  than 10% faster, and tripled the amount of C in that group.
+
+Everything that is not on the request path is excluded too.
+
+Compiled code trusts mypy's inferred types, and mypy ignores that a method call can change an attribute. After
+`self.next = None` and `self.go()`, it assumes that `self.next` is still `None`, and compiled code raises `TypeError` if
+it reads any other value. mypy's `warn_unreachable` finds most such places, so it is enabled for these packages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final
+
+MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "quorate_net": (
+            "quorate.net.grpc.framing",
+            "quorate.net.grpc.server.call",
+            "quorate.net.grpc.server.connection",
+            "quorate.net.grpc.server.large_responses",
+            "quorate.net.grpc.server.server",
+            "quorate.net.http1.fast_path",
+            "quorate.net.http2.connection",
+            "quorate.net.http2.events",
+            "quorate.net.http2.flow_control",
+            "quorate.net.http2.frame_reader",
+            "quorate.net.http2.frames",
+            "quorate.net.http2.limits",
+            "quorate.net.peer.transport",
+            "quorate.net.server.input_scheduler",
+            "quorate.common.runtime.deadlines",
+            "quorate.common.runtime.framing",
+            "quorate.common.runtime.memory",
+            "quorate.common.runtime.scheduler",
+            "quorate.common.runtime.token_bucket",
+        ),
+        "quorate_node": (
+            "quorate.node.replication.admission",
+            "quorate.node.replication.driver",
+            "quorate.node.replication.group",
+            "quorate.node.replication.outbox",
+            "quorate.node.replication.proposals",
+            "quorate.node.sharding.local_log",
+            "quorate.services.etcd.common.response_header",
+            "quorate.services.etcd.mvcc.keyspace",
+            "quorate.services.etcd.mvcc.lazy_delete",
+            "quorate.services.etcd.mvcc.revision_log",
+            "quorate.services.etcd.mvcc.size_accounting",
+            "quorate.services.etcd.pipeline.read_queue",
+            "quorate.services.etcd.pipeline.write_queue",
+            "quorate.services.etcd.rpc.kv",
+            "quorate.services.etcd.rpc.require_leader",
+            "quorate.services.zookeeper.store.acls",
+            "quorate.services.zookeeper.store.bulk_children",
+            "quorate.services.zookeeper.store.frequent_writes",
+            "quorate.services.zookeeper.store.multi",
+            "quorate.services.zookeeper.store.permissions",
+            "quorate.services.zookeeper.store.subtree_quotas",
+            "quorate.services.zookeeper.store.tree",
+            "quorate.net.wire.etcd.fast_encode",
+        ),
+        "quorate_objects": (
+            "quorate.objects.protocol.pipe",
+            "quorate.services.common.sorted_keys",
+            "quorate.services.common.table",
+            "quorate.services.objects.eventual.call_queues",
+            "quorate.services.objects.eventual.merkle",
+            "quorate.services.objects.eventual.table",
+            "quorate.services.objects.eventual.writer",
+            "quorate.services.objects.execution.call_queues",
+            "quorate.services.objects.execution.quota",
+            "quorate.services.objects.execution.read_gate",
+            "quorate.services.objects.execution.read_only_calls",
+            "quorate.services.objects.execution.speculative_state",
+            "quorate.services.objects.routing.leader_forwarder",
+            "quorate.services.objects.routing.locator",
+            "quorate.services.objects.routing.reads",
+            "quorate.services.objects.routing.request_ids",
+            "quorate.services.objects.store.locks",
+            "quorate.services.objects.transactions.attempt",
+            "quorate.services.objects.transactions.prefetch",
+            "quorate.services.objects.workers.client",
+        ),
+    }
+)
+"""Maps the name of each shared library to its modules. There are several so that they can be built in parallel."""
+
+SOURCE_PATHS: Final = (
+    "_version.py",
+    "errors.py",
+    "common",
+    "consensus",
+    "crdt",
+    "net",
+    "node",
+    "objects",
+    "services",
+    "storage",
+)
+"""The files and subpackages that the build depends on. They include everything that the compiled modules import,
+because imported constants and types become part of the machine code.
+"""
+
+SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "quorate_simulator_runtime": (
+            "quorate.lab.simulation.invariants.common",
+            "quorate.lab.simulation.invariants.durable_log",
+            "quorate.lab.simulation.invariants.elections",
+            "quorate.lab.simulation.invariants.follower_reads",
+            "quorate.lab.simulation.invariants.leader_reads",
+            "quorate.lab.simulation.invariants.observer",
+            "quorate.lab.simulation.invariants.paxos",
+            "quorate.lab.simulation.invariants.paxos_common",
+            "quorate.lab.simulation.invariants.raft",
+            "quorate.lab.simulation.invariants.state_hash",
+            "quorate.lab.simulation.invariants.zab",
+            "quorate.lab.simulation.runtime.cpu_cost",
+            "quorate.lab.simulation.runtime.disk",
+            "quorate.lab.simulation.runtime.handle",
+            "quorate.lab.simulation.runtime.loop",
+            "quorate.lab.simulation.runtime.machine",
+            "quorate.lab.simulation.runtime.network",
+            "quorate.lab.simulation.runtime.scheduler",
+            "quorate.lab.simulation.runtime.sockets",
+        ),
+        "quorate_simulator_consensus": (
+            "quorate.consensus.common.base_follower",
+            "quorate.consensus.common.base_leader",
+            "quorate.consensus.common.base_replica",
+            "quorate.consensus.common.config_history",
+            "quorate.consensus.common.election_timeout",
+            "quorate.consensus.common.log_state",
+            "quorate.consensus.common.pre_vote",
+            "quorate.consensus.common.progress",
+            "quorate.consensus.common.read_index",
+            "quorate.consensus.common.state",
+            "quorate.consensus.paxos.candidate",
+            "quorate.consensus.paxos.follower",
+            "quorate.consensus.paxos.leader",
+            "quorate.consensus.paxos.progress",
+            "quorate.consensus.paxos.replica",
+            "quorate.consensus.paxos.state",
+            "quorate.consensus.raft.candidate",
+            "quorate.consensus.raft.follower",
+            "quorate.consensus.raft.leader",
+            "quorate.consensus.raft.replica",
+            "quorate.consensus.raft.state",
+            "quorate.consensus.zab.discovery",
+            "quorate.consensus.zab.follower",
+            "quorate.consensus.zab.leader",
+            "quorate.consensus.zab.looking",
+            "quorate.consensus.zab.replica",
+            "quorate.consensus.zab.state",
+        ),
+        "quorate_simulator_node": (
+            "quorate.net.peer.connection",
+            "quorate.net.peer.listener",
+            "quorate.node.monitoring.stall_detector",
+            "quorate.node.node",
+            "quorate.node.replication.disk_full",
+            "quorate.node.replication.quiescence",
+            "quorate.storage.snapshots",
+            "quorate.storage.wal.format",
+            "quorate.storage.wal.log",
+            "quorate.storage.wal.retention",
+            "quorate.storage.wal.sync_policy",
+        ),
+        "quorate_simulator_zookeeper": (
+            "quorate.lab.checking.search",
+            "quorate.client.zookeeper.client",
+            "quorate.client.zookeeper.connection",
+            "quorate.services.common.expiry",
+            "quorate.services.zookeeper.frontend",
+            "quorate.services.zookeeper.server.connection",
+            "quorate.services.zookeeper.server.scheduler",
+            "quorate.services.zookeeper.server.stats",
+            "quorate.services.zookeeper.server.storage_quota",
+            "quorate.services.zookeeper.server.watches",
+            "quorate.services.zookeeper.server.write_batcher",
+            "quorate.services.zookeeper.store.store",
+            "quorate.lab.simulation.workloads.zookeeper.observed_store",
+            "quorate.net.wire.zookeeper.jute",
+        ),
+        "quorate_simulator_etcd": (
+            "quorate.lab.checking.etcd.model",
+            "quorate.lab.checking.etcd.order",
+            "quorate.lab.checking.etcd.revision_bounds",
+            "quorate.lab.checking.etcd.watches",
+            "quorate.net.grpc.client.connection",
+            "quorate.services.etcd.frontend",
+            "quorate.services.etcd.mvcc.compaction",
+            "quorate.services.etcd.mvcc.range",
+            "quorate.services.etcd.store.store",
+            "quorate.services.etcd.store.txn",
+            "quorate.services.etcd.watch.manager",
+            "quorate.services.etcd.watch.range_index",
+            "quorate.services.etcd.watch.sender",
+            "quorate.lab.simulation.workloads.etcd.observed_store",
+        ),
+        "quorate_simulator_objects": (
+            "quorate.services.objects.workers.fair_queue",
+            "quorate.services.objects.workers.pool",
+        ),
+    }
+)
+"""Like `MODULE_GROUPS`, for the further modules that `quorate compile --simulator` compiles. Nodes never load them.
+
+A simulated node has few requests, so its batches are tiny and the code that runs once per entry or message dominates.
+The same restrictions apply. The logs and quorum rules in `consensus` are excluded, because replica states narrow the
+types of those attributes, which mypyc allows only for uncompiled classes.
+
+To judge a change to this list, check that `bench/simulation.py` prints the same digests
+with and without `--source`.
+"""

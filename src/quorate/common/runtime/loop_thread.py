@@ -1,0 +1,70 @@
+"""An asyncio event loop on a background thread, to which any thread can submit coroutines."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from quorate.common.runtime.background_loop import new_background_loop
+
+R = TypeVar("R")
+
+
+class LoopThread:
+    """Runs an event loop on a daemon thread from construction until `close` is called."""
+
+    def __init__(self, name: str, factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
+        self.loop = new_background_loop(factory)
+        self._thread = threading.Thread(target=_run_loop, args=[self.loop], name=name, daemon=True)
+        self._thread.start()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in the loop's thread."""
+        return threading.current_thread() is self._thread
+
+    def submit(self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
+        """Start `coroutine` on the loop."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+
+    def call(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        """Run `coroutine` on the loop, block until it finishes, and return its result or raise its exception."""
+        return self.submit(coroutine).result()
+
+    def close(self, cleanup: Coroutine[Any, Any, None] | None = None, timeout_s: float | None = None) -> None:
+        """Run `cleanup`, cancel the remaining tasks and stop the thread, waiting up to `timeout_s` for each.
+
+        Without `cleanup`, the executor is shut down too. In the loop's own thread, this returns immediately and the
+        shutdown continues in the background.
+        """
+        shutdown = self.submit(_shutdown(cleanup))
+        if self.is_current:
+            shutdown.add_done_callback(lambda _: self.loop.stop())
+            return
+        try:
+            shutdown.result(timeout_s)
+        finally:
+            self.loop.call_soon_threadsafe(self.loop.stop)
+            self._thread.join(timeout_s)
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    try:
+        loop.run_forever()
+    finally:
+        loop.close()
+
+
+async def _shutdown(cleanup: Coroutine[Any, Any, None] | None) -> None:
+    if cleanup is not None:
+        await cleanup
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    await asyncio.get_running_loop().shutdown_asyncgens()
+    if cleanup is None:
+        await asyncio.get_running_loop().shutdown_default_executor()

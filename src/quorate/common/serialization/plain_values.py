@@ -1,0 +1,289 @@
+"""Exposes encoded state to migrations as plain lists and dicts, and restores the classes of the values they keep.
+
+The values that a migration sees are None, bool, int, float, str, bytes, list and dict. Unlike `Plain` values, they
+contain no markers and share no containers. The markers are stored separately, so a value that the migration keeps or
+moves gets its class back.
+
+A `same` marker counts only mutable objects, and the bytes do not distinguish a list from a tuple, or a frozen dataclass
+from a mutable one. `shared_positions` therefore records, during encoding, which container each marker refers to.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec.msgpack import Ext
+
+from quorate.common.serialization.models import is_model
+from quorate.common.serialization.struct_codecs import fields_of
+from quorate.common.serialization.type_codecs import (
+    FACTORY_FALLBACK_PREFIX,
+    REFERENCE_MARKER,
+    DecodedObjects,
+    Plain,
+    SerializationError,
+    TypeCodec,
+    UntypedValue,
+    decode_marker,
+    find_subclass,
+    object_id,
+)
+
+_SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str, bytes})
+_DICT_CLASSES: Final = (Counter, OrderedDict, defaultdict)
+
+_Markers: TypeAlias = tuple[tuple[Any, ...], ...]
+"""The markers around a value, outermost first. Each is a name and its arguments, without the value."""
+
+
+def shared_positions(values: Sequence[Any], mutable_ids: Mapping[int, int]) -> list[int]:
+    """Return, for each `same` marker in order, the position of its target among all encoded containers.
+
+    Args:
+        values: The fields of the state, in encoding order.
+        mutable_ids: The IDs of the mutable objects, as collected during encoding.
+    """
+    positions: dict[int, int] = {}
+    targets: list[int] = []
+    count = 0
+    stack = [*reversed(values)]
+    while stack:
+        value = stack.pop()
+        children = _children(value)
+        if children is None:
+            continue
+        if object_id(value) in positions:
+            targets.append(positions[object_id(value)])
+            continue
+        if object_id(value) in mutable_ids:
+            positions[object_id(value)] = count
+        count += 1
+        if not {*map(type, children)} <= _SCALAR_TYPES:
+            stack += reversed(children)
+    return targets
+
+
+def _children(value: Any) -> Sequence[Any] | None:
+    """Return the contents of a container in encoding order, or `None` for any other value."""
+    if type(value) in _SCALAR_TYPES or isinstance(value, enum.Enum):
+        return None
+    if isinstance(value, list | tuple):
+        return value
+    if isinstance(value, dict):
+        return [*value, *value.values()]
+    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or is_model(type(value)):
+        return [getattr(value, field.name) for field in fields_of(type(value))]
+    return None
+
+
+class PlainState:
+    """Exposes an object's encoded state as plain values, which a migration edits before decoding with new types."""
+
+    def __init__(self, data: bytes, shared: Sequence[int] | None) -> None:
+        """Decode a state, given its `shared_positions`, or `None` if they were not recorded.
+
+        Dict keys must not be tuples or records, which replicated objects do not allow.
+
+        Raises:
+            SerializationError: The state has a shared object that cannot be identified without the positions.
+        """
+        self._shared = None if shared is None else iter(shared)
+        self._containers: list[Any] = []
+        self._in_progress: set[int] = set()
+        """The IDs of the containers that are still being filled."""
+        self._markers: dict[object, tuple[Any, _Markers]] = {}
+        """The values that had markers, by ID or by (parent ID, key). Keeping them alive keeps their IDs unique."""
+        self._copy_groups: dict[int, tuple[Any, int]] = {}
+        """Maps the ID of a shared container, or of a copy of it, to that container and the ID of the original."""
+        self._restored: dict[int, tuple[Any, Any]] = {}
+        """Maps the ID of an original to the first member of its group that was decoded, and the result."""
+        self._converting: dict[int, int] = {}
+        """Maps the ID of a value that is being converted to the index of its result in `decoded`."""
+        self.fields: dict[str, Any] = {}
+        self._fill(self.fields, msgspec.msgpack.decode(data).items())
+
+    # --- to plain values ---------------------------------------------------------------------
+
+    def _fill(self, parent: Any, items: Any) -> None:
+        for key, plain in items:
+            parent[key] = self._save_markers(*self._resolve(plain), (object_id(parent), key))
+
+    def _save_markers(self, value: Any, markers: _Markers, location: object) -> Any:
+        if markers:
+            # Python interns small numbers and single characters, so only their location identifies them.
+            is_unique = isinstance(value, list | dict) or (isinstance(value, str) and len(value) > 1)
+            self._markers[object_id(value) if is_unique else location] = value, markers
+        return value
+
+    def _resolve(self, plain: Plain) -> tuple[Any, _Markers]:
+        """Convert an encoded value to a plain value, and return it with the markers that were removed from it."""
+        if isinstance(plain, list | tuple):
+            return self._fill_container([None] * len(plain), None, plain), ()
+        if isinstance(plain, dict):
+            return self._fill_container({}, [*plain], [*plain.values()]), ()
+        if type(plain) is not Ext:
+            return plain if type(plain) in _SCALAR_TYPES else msgspec.to_builtins(plain), ()
+        marker, *args = decode_marker(plain)
+        if marker == "int":
+            return int.from_bytes(args[0], "big", signed=True), ()
+        if marker == "pairs":
+            return self._fill_container({}, args[0], args[1]), ()
+        if marker == REFERENCE_MARKER:
+            copy = self._copy(self._reference_target(args[0]))
+            return copy, self._markers_of(copy, None)
+        value, markers = self._resolve(args[-1])
+        return value, ((marker, *args[:-1]), *markers)
+
+    def _fill_container(self, container: Any, plain_keys: Sequence[Plain] | None, items: Sequence[Plain]) -> Any:
+        self._containers.append(container)
+        self._in_progress.add(object_id(container))
+        keys: Sequence[Any] = range(len(items))
+        if plain_keys is not None:
+            resolved = [self._resolve(key) for key in plain_keys]
+            keys = [self._save_markers(key, markers, (object_id(container), key, "key")) for key, markers in resolved]
+            if len({*keys}) < len(keys):
+                raise SerializationError("two keys of a dict have different types but the same plain value")
+        self._fill(container, zip(keys, items, strict=True))
+        self._in_progress.remove(object_id(container))
+        return container
+
+    def _reference_target(self, number: int) -> Any:
+        if self._shared is not None:
+            return self._containers[next(self._shared)]
+        # Any earlier container may have been immutable, so each one from this position on is a candidate.
+        candidates = self._containers[number:]
+        if any(object_id(candidate) in self._in_progress or candidate != candidates[0] for candidate in candidates):
+            raise SerializationError(
+                "it was stored in format 3 with a list, dict or dataclass that is used in two places; "
+                "change the object once with the previous version of the class, so that it is stored again"
+            )
+        return candidates[0]
+
+    def _copy(self, original: Any) -> Any:
+        """Copy a shared container with its markers. A reference cycle is kept as it is."""
+        if not isinstance(original, list | dict) or object_id(original) in self._in_progress:
+            return original
+        copy = original.copy()
+        _, group = self._copy_groups.setdefault(object_id(original), (original, object_id(original)))
+        self._copy_groups[object_id(copy)] = copy, group
+        self._in_progress.add(object_id(original))
+        for key, item in original.items() if isinstance(original, dict) else enumerate(original):
+            copy[key] = self._copy(item)
+            for key_suffix in ((), ("key",)):
+                if (entry := self._markers.get((object_id(original), key, *key_suffix))) is not None:
+                    self._markers[(object_id(copy), key, *key_suffix)] = entry
+        self._in_progress.remove(object_id(original))
+        return self._save_markers(copy, self._markers_of(original, None), None)
+
+    # --- from plain values -------------------------------------------------------------------
+
+    def untyped_fields(self) -> dict[str, Plain]:
+        """Return the current `fields` as input for `TypeCodec.decode`."""
+        fields: dict[str, Plain] = self._wrap_items(self.fields)
+        return fields
+
+    def _markers_of(self, value: Any, location: object) -> _Markers:
+        marked_value, markers = self._markers.get(object_id(value)) or self._markers.get(location) or (None, ())
+        return markers if marked_value is value or (type(marked_value) is type(value) and marked_value == value) else ()
+
+    def _wrap_untyped(self, value: Any, location: object) -> Plain:
+        markers = self._markers_of(value, location)
+        return value if not markers and type(value) in _SCALAR_TYPES else _MigratedValue(self, value, markers)
+
+    def _wrap_items(self, value: Any) -> Plain:
+        """Return a new container whose items are converted once their codecs are known."""
+        parent = object_id(value)
+        if isinstance(value, dict):
+            return {
+                self._wrap_untyped(key, (parent, key, "key")): self._wrap_untyped(item, (parent, key))
+                for key, item in value.items()
+            }
+        if isinstance(value, list | tuple):
+            return [self._wrap_untyped(item, (parent, index)) for index, item in enumerate(value)]
+        return value
+
+    def decode_value(self, value: Any, markers: _Markers, codec: TypeCodec, decoded: DecodedObjects) -> Any:
+        """Convert one value to the codec's type. Copies that are still equal become one shared object again."""
+        index = self._converting.get(object_id(value), len(decoded))
+        if index < len(decoded) and isinstance(decoded[index], codec.classes):
+            return decoded[index]  # a reference cycle
+        _, group = self._copy_groups.get(object_id(value), (None, None))
+        if group in self._restored:
+            # A second reference has no `class` marker, so converting it could pick another member of a union.
+            first, shared = self._restored[group]
+            if first == value and _is_encodable(shared, codec):
+                return shared
+        self._converting[object_id(value)] = len(decoded)
+        result = self._convert(value, markers, codec, decoded)
+        self._converting.pop(object_id(value), None)
+        if group is not None:
+            # Inside a reference cycle, `_is_encodable` fails because the enclosing objects are not complete yet.
+            first, shared = self._restored.setdefault(group, (value, result))
+            if shared is not result and first == value and type(shared) is type(result) and shared == result:
+                return shared
+        return result
+
+    def _convert(self, value: Any, markers: _Markers, codec: TypeCodec, decoded: DecodedObjects) -> Any:
+        if type(value) not in _SCALAR_TYPES and type(value) not in (list, dict):
+            # The migration may have built a value of the declared type already.
+            return value if _is_encodable(value, codec) else self._convert(*_as_plain(value), codec, decoded)
+        for index, (marker, *arguments) in enumerate(markers):
+            # A marker that does not apply to the new type is dropped.
+            if marker == "class" and (value_type := find_subclass(codec.classes, arguments[0])) is not None:
+                return self._convert(value, markers[index + 1 :], codec.codec_for(value_type), decoded)
+            if marker in codec.markers:
+                if marker == "defaultdict" and arguments[0] is not None:
+                    arguments = [FACTORY_FALLBACK_PREFIX + arguments[0]]
+                return codec.decode_marked(marker, [*arguments, self._wrap_items(value)], decoded)
+        plain = self._wrap_items(value)
+        if type(plain) is dict and not codec.accepts(plain):
+            for marker in [value_type.__name__ for value_type in _DICT_CLASSES if value_type.__name__ in codec.markers]:
+                return codec.decode_marked(marker, [FACTORY_FALLBACK_PREFIX, plain], decoded)
+        return codec.decode(plain, decoded)
+
+
+def _is_encodable(value: Any, codec: TypeCodec) -> bool:
+    try:
+        codec.encode(value, {})
+    except SerializationError:
+        return False
+    return True
+
+
+def _as_plain(value: Any) -> tuple[Any, _Markers]:
+    """Convert the outer layer of a value that does not have the declared type. Raises `TypeError`.
+
+    The items keep their identity, and therefore their markers.
+    """
+    markers = (("class", type(value).__qualname__),)
+    if isinstance(value, dict):
+        return dict(value), (
+            (type(value).__name__, *([FACTORY_FALLBACK_PREFIX] if isinstance(value, defaultdict) else [])),
+        )
+    if isinstance(value, list | tuple):
+        return list(value), markers
+    if isinstance(value, msgspec.Struct):
+        config = value.__struct_config__
+        tag = {} if config.tag is None else {config.tag_field: config.tag}
+        fields = {**tag, **{field.encode_name: getattr(value, field.name) for field in fields_of(type(value))}}
+        return [*fields.values()] if config.array_like else fields, markers
+    if dataclasses.is_dataclass(value) or is_model(type(value)):
+        return {field.name: getattr(value, field.name) for field in fields_of(type(value))}, markers
+    return msgspec.to_builtins(value, builtin_types=(bytes,)), ()
+
+
+class _MigratedValue(UntypedValue):
+    """A plain value from a state migration, with its type markers, that is converted once its codec is known."""
+
+    def __init__(self, state: PlainState, value: Any, markers: _Markers) -> None:
+        self._state = state
+        self._value = value
+        self._markers = markers
+
+    def decode_as(self, codec: TypeCodec, decoded: DecodedObjects) -> Any:
+        return self._state.decode_value(self._value, self._markers, codec, decoded)

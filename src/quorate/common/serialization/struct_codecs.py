@@ -1,0 +1,243 @@
+"""Codecs for values with named fields: dataclasses, Structs, pydantic models and the state of a class."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import repeat
+from operator import itemgetter
+from typing import Any, Final
+
+import msgspec
+
+from quorate.common.serialization.models import blank_model, check_storable, dataclass_fields, is_model, model_fields
+from quorate.common.serialization.type_codecs import (
+    DecodedObjects,
+    Plain,
+    SeenObjects,
+    SerializationError,
+    TypeCodec,
+    back_reference,
+    register_if_all_new,
+)
+
+_set_class: Final = vars(object)["__class__"].__set__
+"""Sets `__class__`, even on a frozen object."""
+
+
+class FieldCodecs:
+    """Encodes and decodes a fixed set of named fields, each with its own codec."""
+
+    def __init__(self, codecs: Mapping[str, TypeCodec], encoded_names: Mapping[str, str] | None = None) -> None:
+        """Store the codecs by field name. `encoded_names` gives the fields that have a different name when encoded."""
+        self._codecs = {(encoded_names or {}).get(name, name): (name, codec) for name, codec in codecs.items()}
+
+    def columns(self, rows: Collection[Mapping[str, Any]]) -> Iterator[tuple[str, TypeCodec, list[Any]]]:
+        """Yield each field's encoded name, its codec and its values in all `rows`.
+
+        Converting by column is much faster.
+        """
+        for encoded_name, (_, codec) in self._codecs.items():
+            yield encoded_name, codec, [*map(itemgetter(encoded_name), rows)]
+
+    def encode(self, values: Mapping[str, Any], seen: SeenObjects) -> dict[str, Plain]:
+        """Encode all fields in declaration order. Raises `SerializationError`."""
+        plain: dict[str, Plain] = {}
+        name = ""
+        try:
+            for encoded_name, (name, codec) in self._codecs.items():
+                plain[encoded_name] = codec.encode(values[name], seen)
+        except SerializationError as error:
+            raise error.prepend_path(f".{name}") from None
+        except KeyError:
+            raise SerializationError(f"`{name}` is declared, but not set") from None
+        return plain
+
+    def decode(self, plain: Plain, decoded: DecodedObjects) -> Iterator[tuple[str, Any]]:
+        """Yield the name and value of each field that is present, in encoded order.
+
+        If `plain` is a list, it holds the leading fields by position. Raises `SerializationError`.
+        """
+        if type(plain) is not dict:
+            if len(plain) > len(self._codecs):
+                raise SerializationError(f"Expected at most {len(self._codecs)} values, got {len(plain)}")
+            plain = dict(zip(self._codecs, plain, strict=False))
+        for encoded_name, item in plain.items():
+            if encoded_name not in self._codecs:
+                raise SerializationError(f"Object contains unknown field `{encoded_name}`")
+            name, codec = self._codecs[encoded_name]
+            try:
+                value = codec.decode(item, decoded)
+            except SerializationError as error:
+                raise error.prepend_path(f".{name}") from None
+            yield name, value
+
+
+def fields_of(record_type: Any) -> Sequence[Any]:
+    """Return the field descriptors of a dataclass, a `msgspec.Struct` or a pydantic model."""
+    if is_model(record_type):
+        return model_fields(record_type)
+    return (
+        msgspec.structs.fields(record_type)
+        if issubclass(record_type, msgspec.Struct)
+        else dataclass_fields(record_type)
+    )
+
+
+class RecordCodec(TypeCodec):
+    """Encodes a dataclass, a `msgspec.Struct` or a pydantic model field by field.
+
+    Decoding runs none of the class's code, except the default factories of fields that are missing from the data.
+    """
+
+    def __init__(self, record_type: type, build_codec: Callable[[type], TypeCodec]) -> None:
+        self._record_type = record_type
+        self._is_array_like = False
+        self._tag: tuple[str, Any] | None = None
+        if issubclass(record_type, msgspec.Struct):
+            config = record_type.__struct_config__
+            self._is_array_like = config.array_like
+            if config.tag is not None:
+                self._tag = (config.tag_field or "", config.tag)
+            self._new_instance: Callable[[], Any] = _blank_struct(record_type).__copy__
+            self._set_field: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
+            has_value_semantics = config.frozen and config.eq
+            self._to_dicts: Callable[[Iterable[Any]], Iterable[dict[str, Any]]] | None = partial(
+                map, msgspec.structs.asdict
+            )
+            """Copies the attributes of many records for the column-wise fast path. `None` if each record must be
+            encoded individually.
+            """
+            if self._is_array_like or self._tag or _has_dict(record_type):
+                self._to_dicts = None
+        elif is_model(record_type):
+            check_storable(record_type)
+            self._new_instance = partial(blank_model, record_type)
+            self._set_field = object.__setattr__
+            has_value_semantics = False
+            self._to_dicts = _copy_attributes
+        else:
+            self._new_instance = partial(object.__new__, record_type)
+            self._set_field = object.__setattr__
+            frozen = record_type.__dataclass_params__.frozen  # type: ignore[attr-defined]
+            has_value_semantics = frozen and record_type.__hash__ is not object.__hash__
+            self._to_dicts = _copy_attributes if _has_dict(record_type) else None
+        self.has_value_semantics = has_value_semantics
+        """Whether equal instances are interchangeable, so that sharing does not need to be preserved."""
+        self._field_names: tuple[str, ...] = ()
+        self._defaults: dict[str, Callable[[], Any]] = {}
+        self._fields = FieldCodecs({})
+        super().__init__((record_type,), (list, tuple) if self._is_array_like else (dict,), build_codec)
+
+    def set_field_codecs(self, codecs: Mapping[str, TypeCodec]) -> None:
+        """Set the codecs of the fields. This is separate from the constructor because the type may be recursive."""
+        self._field_names = tuple(codecs)
+        encoded_names = {}
+        for field in fields_of(self._record_type):
+            encoded_names[field.name] = getattr(field, "encode_name", field.name)
+            if field.default_factory not in (dataclasses.MISSING, msgspec.NODEFAULT):
+                self._defaults[field.name] = field.default_factory
+            elif field.default not in (dataclasses.MISSING, msgspec.NODEFAULT):
+                self._defaults[field.name] = partial(lambda value: value, field.default)
+        self._fields = FieldCodecs(codecs, encoded_names)
+        if not all(codec.is_immutable for codec in codecs.values()) or [*encoded_names.values()] != [*codecs]:
+            self._to_dicts = None
+
+    def accepts(self, plain: Plain) -> bool:
+        if not super().accepts(plain) or self._tag is None:
+            return super().accepts(plain)
+        field, tag = self._tag
+        return bool((plain[0] if plain else None) == tag if self._is_array_like else plain.get(field) == tag)
+
+    def encode_many(
+        self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
+    ) -> Collection[Plain]:
+        if self._to_dicts is None or {*map(type, values)} != {self._record_type}:
+            return super().encode_many(values, seen, labels)
+        plain_values = [*self._to_dicts(values)]
+        if {*map(tuple, plain_values)} != {self._field_names} or not (
+            self.has_value_semantics or register_if_all_new(values, seen)
+        ):
+            return super().encode_many(values, seen, labels)
+        try:
+            for name, codec, column in self._fields.columns(plain_values):
+                encoded_column = codec.encode_many(column, seen)
+                if encoded_column is not column:
+                    _exhaust(map(dict.__setitem__, plain_values, repeat(name), encoded_column))
+        except SerializationError:
+            return super().encode_many(values, {}, labels)  # encode again to report the error's path
+        return plain_values
+
+    def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
+        if (
+            self._to_dicts is None
+            or {*map(type, plain_values)} != {dict}
+            or {*map(tuple, plain_values)} != {self._field_names}
+        ):
+            return super().decode_many(plain_values, decoded)
+        instances = [self._new_instance() for _ in plain_values]
+        if not self.has_value_semantics:
+            decoded += instances
+        for name, codec, column in self._fields.columns(plain_values):
+            _exhaust(map(self._set_field, instances, repeat(name), codec.decode_many(column, decoded)))
+        return instances
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        reference = None if self.has_value_semantics else back_reference(value, seen)
+        if reference is not None:
+            return reference
+        values = getattr(value, "__dict__", {})
+        if (*values,) != self._field_names:
+            undeclared = values.keys() - {*self._field_names}
+            if undeclared:
+                raise SerializationError(
+                    f"`{self}` has an attribute `{min(undeclared)}` that is not a field, so it would be lost"
+                )
+            values = {name: getattr(value, name) for name in self._field_names if hasattr(value, name)}
+        plain = self._fields.encode(values, seen)
+        if self._is_array_like:
+            return [*([self._tag[1]] if self._tag else []), *plain.values()]
+        return {self._tag[0]: self._tag[1], **plain} if self._tag else plain
+
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        instance = self._new_instance()
+        if not self.has_value_semantics:
+            decoded.append(instance)
+        if self._tag is not None:
+            plain = (
+                plain[1:]
+                if self._is_array_like
+                else {name: item for name, item in plain.items() if name != self._tag[0]}
+            )
+        missing = set(self._field_names)
+        for name, value in self._fields.decode(plain, decoded):
+            self._set_field(instance, name, value)
+            missing.discard(name)
+        for name in sorted(missing):
+            if name not in self._defaults:
+                raise SerializationError(f"Object missing required field `{name}`")
+            self._set_field(instance, name, self._defaults[name]())
+        return instance
+
+
+def _exhaust(calls: Iterable[None]) -> None:
+    deque(calls, maxlen=0)
+
+
+def _has_dict(record_type: type) -> bool:
+    return any("__dict__" in vars(base) for base in record_type.__mro__)
+
+
+def _copy_attributes(values: Iterable[Any]) -> Iterable[dict[str, Any]]:
+    return (vars(value).copy() for value in values)
+
+
+def _blank_struct(record_type: type[msgspec.Struct]) -> Any:
+    """Return an instance to copy from. `__post_init__` runs neither for it nor for its copies."""
+    namespace = {"__post_init__": lambda self: None}
+    blank_type = msgspec.defstruct("_Blank", [], bases=(record_type,), namespace=namespace)
+    instance = blank_type(**dict.fromkeys(record_type.__struct_fields__))
+    _set_class(instance, record_type)
+    return instance

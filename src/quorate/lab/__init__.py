@@ -1,0 +1,9 @@
+"""Tools for testing, comparing and teaching distributed protocols. A server never imports them.
+
+Start with `simulation`, which runs the production code under faults in virtual time.
+
+- `checking` verifies that a history is linearizable or serializable.
+- `comparison` measures the protocols against each other in the simulator.
+- `textbook` implements single-decree Paxos, FloodSet and two-phase commit for teaching.
+- `demos` holds the scenarios of `quorate demo`.
+"""

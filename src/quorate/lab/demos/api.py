@@ -1,0 +1,67 @@
+"""The list of demos, and the interface that each demo implements.
+
+A demo is a module of this package that defines `run(broken: bool) -> Outcome`. Its docstring explains the scenario, and
+`quorate demo` lists the first line. With `broken=True`, the demo runs the same scenario without the mechanism that it
+teaches. Demos are deterministic.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from quorate.lab.simulation.tracing.diagram_svg import render_svg
+from quorate.lab.simulation.tracing.trace import TraceEvent
+
+DEMO_NAMES: Final = (
+    "consistency-models",
+    "cap",
+    "replication",
+    "quorums",
+    "logical-clocks",
+    "paxos",
+    "raft",
+    "zab",
+    "two-phase-commit",
+    "state-machines",
+    "failure-detection",
+    "leases",
+    "choosing",
+)
+"""The demos in course order. Each is named after its page in `docs/concepts/`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of running a demo."""
+
+    events: Sequence[TraceEvent]
+    """The events that the diagram shows, usually 15 to 40. A send without its receive is drawn as a lost message."""
+    conclusion: str
+    """A few sentences that explain the run, built from the values that it produced."""
+    anomaly: bool
+    """Whether a checker or a comparison found that the run violated the guarantee."""
+    show_clocks: bool = False
+    """Whether the diagram shows the Lamport and vector clocks of each event."""
+
+    def svg(self) -> str:
+        """Return the diagram as a standalone SVG image."""
+        return render_svg(self.events, show_clocks=self.show_clocks)
+
+
+@dataclass(frozen=True, slots=True)
+class Demo:
+    """A scenario that `quorate demo` can run."""
+
+    summary: str
+    """The first line of the module's docstring."""
+    run: Callable[[bool], Outcome]
+    """Runs the scenario. The argument is `broken`."""
+
+
+def load_demo(name: str) -> Demo:
+    """Import the demo called `name`, which must be in `DEMO_NAMES`."""
+    module = importlib.import_module(f"quorate.lab.demos.{name.replace('-', '_')}")
+    return Demo((module.__doc__ or "").partition("\n")[0], module.run)

@@ -1,0 +1,238 @@
+"""Faults that reshard, move replicas, drain nodes, and interrupt two-phase commit and slot moves at their steps.
+
+They occur only in runs with several shards, where each lasts through many bursts of the other faults.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from functools import partial
+from random import Random
+
+from quorate.lab.simulation.faults.base import Fault, FaultContext, repeat
+from quorate.lab.simulation.harness.cluster import node_host
+from quorate.lab.simulation.harness.fault_state import Undo
+from quorate.lab.simulation.harness.world import World
+from quorate.lab.simulation.runtime.plan import Injection
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.store.commands import Command, Commit, Prepare, Resolve, Sweep
+
+DURATION_S = (15.0, 60.0)
+MAX_EXTRA_SHARDS = 2
+"""A reshard creates at most this many shards beyond the plan's number, because each one slows the simulation down."""
+INTERRUPTION_S = (0.05, 3.0)
+LATE_VOTE_S = 1.0
+"""The longest time for which a vote is held back."""
+STEP_DELAYS_S = (0.0, 0.0, 0.001, 0.005)
+"""The choices for the time between a step and its interruption."""
+STEP_WAIT_S = 3.0
+"""If the chosen step has not occurred for this long, another one is chosen."""
+
+
+class _RepeatedRequest(Fault):
+    """A simulator fault that makes an operator's request about every `amount` seconds."""
+
+    intervals_s: tuple[float, ...]
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, DURATION_S, "", random.choice(self.intervals_s))]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        random = world.random_for(injection)
+
+        def attempt() -> None:
+            if world.shards.shard_map() is not None and world.shards.placement():
+                self.request(world, injection, random)
+
+        return repeat(world, random, injection.amount, attempt)
+
+    @abstractmethod
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        """Make one request of a sharded cluster."""
+
+
+class Reshard(_RepeatedRequest):
+    """A simulator fault that keeps changing the number of shards."""
+
+    name = "reshard"
+    description = "the number of shards goes up and down, which moves slots (needs --shards)"
+    intervals_s = (0.5, 2.0, 5.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        count = random.randint(1, world.cluster.settings.shards + MAX_EXTRA_SHARDS)
+        on_success = partial(world.record_fault, injection, f"to {count} shards")
+        world.shards.request(lambda operations: operations.reshard(count), on_success)
+
+
+class MoveReplica(_RepeatedRequest):
+    """A simulator fault that keeps moving the replicas of shards, mostly of the first two, so that they soon return."""
+
+    name = "move-replica"
+    description = "replicas of shards move to other nodes and back, and are rebalanced (needs --shards)"
+    intervals_s = (0.3, 1.0, 3.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        placement, latest = world.shards.placement(), world.operator.latest_members()
+        shard = random.choice([*placement][: random.choice([2, None])])
+        targets = [] if latest is None else [node for node in latest.voters if node not in placement[shard]]
+        if random.random() < 0.05:
+            zone = random.choice(["", world.cluster.config(random.choice(placement[shard])).placement.zone])
+            world.shards.request(lambda operations: operations.set_leader_zone(zone))
+        if not targets or random.random() < 0.1:
+            world.shards.request(lambda operations: operations.rebalance())
+            return
+        source, target = random.choice(placement[shard]), random.choice(targets)
+        on_success = partial(world.record_fault, injection, f"shard {shard} from node-{source} to node-{target}")
+        world.shards.request(lambda operations: operations.move(shard, source, target), on_success)
+
+
+class DrainNode(_RepeatedRequest):
+    """A simulator fault that keeps draining nodes, and cancelling that."""
+
+    name = "drain-node"
+    description = "a node gives up all its replicas of shards, and later gets its share again (needs --shards)"
+    intervals_s = (1.0, 4.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        latest = world.operator.latest_members()
+        if latest is None:
+            return
+        cancel = bool(latest.sharding.draining) and random.random() < 0.7
+        node = random.choice(latest.sharding.draining if cancel else latest.voters)
+        on_success = partial(world.record_fault, injection, f"node-{node}{' is cancelled' if cancel else ''}")
+        world.shards.request(lambda operations: operations.drain(node, cancel=cancel), on_success)
+
+
+class InterruptShardStep(Fault):
+    """A simulator fault that kills, pauses or isolates a leader right after a step of two-phase commit or a slot move.
+
+    These steps are milliseconds apart, so faults whose times are fixed before the run would rarely separate them.
+    """
+
+    name = "interrupt-shard-step"
+    description = "a leader is killed, paused or isolated between two steps of a commit or slot move (needs --shards)"
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, DURATION_S, "", random.choice([1.0, 2.5, 5.0]))]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Interrupt a step, and wait about `amount` seconds before the next."""
+        return _StepInterrupter(world, injection).stop
+
+
+class _StepInterrupter:
+    """Carries out one injection of `InterruptShardStep`."""
+
+    def __init__(self, world: World, injection: Injection) -> None:
+        self._world = world
+        self._injection = injection
+        self._random = world.random_for(injection)
+        self._seen_steps: dict[str, None] = {}
+        self._chosen_step = Prepare.__name__
+        self._armed_s = world.simulation.now_s
+        self._active: dict[Undo, None] = {}
+        self._late_votes: dict[bytes, tuple[int, int, Undo]] = {}
+        """For each attempt whose vote is held back: the participant, the coordinator's successor, and the undo."""
+        self._is_stopped = False
+        world.shards.invariants.on_command.append(self._on_command)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._world.shards.invariants.on_command.remove(self._on_command)
+        for undo in [*self._active]:
+            self._end(undo)
+
+    def _on_command(self, node: int, shard: ShardId, command: Command) -> None:
+        if isinstance(command, Sweep) or (isinstance(command, Commit) and command.attempt is None):
+            return
+        if isinstance(command, Resolve) and command.attempt_id in self._late_votes:
+            self._deliver_vote(*self._late_votes.pop(command.attempt_id))
+        simulation, random, step = self._world.simulation, self._random, type(command).__name__
+        self._seen_steps[step] = None
+        if simulation.now_s >= self._armed_s + (0.0 if step == self._chosen_step else STEP_WAIT_S):
+            self._armed_s = simulation.now_s + self._injection.amount * random.uniform(0.5, 1.5)
+            self._chosen_step = random.choice([*self._seen_steps, *3 * [Prepare.__name__]])
+            if not (isinstance(command, Prepare) and random.random() < 0.6 and self._delay_vote(node, command)):
+                simulation.after(random.choice(STEP_DELAYS_S), self._interrupt_step, node, shard, command)
+
+    def _interrupt_step(self, node: int, shard: ShardId, command: Command) -> None:
+        world, random = self._world, self._random
+        group = _next_group(world, command, random)
+        other = None if group is None else world.leader(group)
+        victim = node if other is None or random.random() < 0.5 else other
+        if self._is_stopped or not world.cluster.is_up(victim):
+            return
+        action, undo = _interrupt(world, victim, node if victim != node else other, random)
+        if undo is not None:
+            text = f"node-{victim} {action} after {type(command).__name__} on shard {shard}"
+            world.record_fault(self._injection, text)
+            self._end_after(random.uniform(*INTERRUPTION_S), undo)
+
+    def _delay_vote(self, participant: int, prepare: Prepare) -> bool:
+        """Hold a vote back until the coordinator's successor has aborted the attempt. Return False if there is none."""
+        world = self._world
+        group = _next_group(world, prepare, self._random)
+        if group is None or (coordinator := world.leader(group)) is None or coordinator == participant:
+            return False
+        successors = [node for node in world.operator.voters(group) if node not in (participant, coordinator)]
+        if not successors:
+            return False
+        world.record_fault(self._injection, f"node-{coordinator} stops leading, and node-{participant}'s vote is late")
+        self._late_votes[prepare.attempt.id] = participant, successors[-1], self._cut(participant, coordinator)
+        world.simulation.after(0.0, self._transfer_leadership, group, successors[-1])
+        return True
+
+    def _transfer_leadership(self, group: int, successor: int) -> None:
+        self._world.operator.transfer_leadership(group, successor)
+
+    def _deliver_vote(self, participant: int, successor: int, undo: Undo) -> None:
+        """Let the old coordinator send its late `Commit`, and keep the successor's retry from committing first."""
+        self._world.simulation.after(0.0, self._end, undo)
+        self._cut(participant, successor)
+
+    def _cut(self, sender: int, recipient: int) -> Undo:
+        undo = self._world.fault_state.cut([(node_host(sender), node_host(recipient))])
+        self._end_after(LATE_VOTE_S, undo)
+        return undo
+
+    def _end_after(self, delay_s: float, undo: Undo) -> None:
+        self._active[undo] = None
+        self._world.simulation.after(delay_s, self._end, undo)
+
+    def _end(self, undo: Undo) -> None:
+        if undo in self._active:
+            del self._active[undo]
+            undo()
+
+
+def _next_group(world: World, command: Command, random: Random) -> int | None:
+    """Return the group of a shard that takes the next step after `command`, if there is one."""
+    shard_map = world.shards.shard_map()
+    if shard_map is None:
+        return None
+    move = shard_map.next_move()
+    if isinstance(command, Prepare):
+        shards = [shard_map.owner(command.attempt.primary_slot)]
+    elif isinstance(command, Commit):
+        shards = [*command.participants]
+    else:
+        shards = [] if move is None else [move.source, move.target]
+    groups = [shard_map.groups[shard] for shard in shards if shard in shard_map.groups]
+    return random.choice(groups) if groups else None
+
+
+def _interrupt(world: World, victim: int, partner: int | None, random: Random) -> tuple[str, Undo | None]:
+    """Start a random fault of `victim`, and return its description. `partner` is the node that it works with."""
+    host, roll = node_host(victim), random.random()
+    if roll < 0.3:
+        return "is killed", world.crash(victim, power_loss=random.random() < 0.5)
+    if roll < 0.6:
+        return "is paused", world.fault_state.pause(host)
+    if roll < 0.8 and partner is not None and partner != victim:
+        action, others = f"is cut off from node-{partner}", [node_host(partner)]
+    else:
+        action, others = "is isolated", [other for other in world.node_hosts() if other != host]
+    return action, world.fault_state.cut([link for other in others for link in ((host, other), (other, host))])
+
+
+SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep())

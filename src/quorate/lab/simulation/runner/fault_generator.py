@@ -1,0 +1,167 @@
+"""Generates a run's fault schedule from its seed, as bursts and scripted sequences of a random subset of the faults.
+
+Runs differ in which faults they use, not only in timing (Groce et al., "Swarm Testing", ISSTA 2012), because omitting
+one fault lets the others reach states that it would prevent. Each seed therefore chooses its own subset of the faults
+and a frequency for each. Faults are injected in bursts. The quiet period between bursts lets the cluster recover, since
+a cluster that makes no progress has no data to lose.
+
+Some failures need several faults with related timing, which independent random times would rarely produce.
+`faults.scenarios.general` defines such sequences. A sequence is used only if all of its faults are enabled.
+
+Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, which replaces the faults that overlap it.
+It uses a separate random generator, so it does not affect the rest of the schedule.
+
+With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
+moved and dropped during much of the run. The faults of sharded runs last as long. All these choices also use separate
+random generators.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from random import Random
+
+from quorate.lab.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.faults.base import FaultContext
+from quorate.lab.simulation.faults.disks import PersistentSlowDisk
+from quorate.lab.simulation.faults.groups import GroupChurn
+from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
+from quorate.lab.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
+from quorate.lab.simulation.runtime.plan import Injection
+
+FIRST_BURST_DELAY_RANGE_S = (0.2, 4.0)
+BURST_LENGTH_RANGE_S = (1.0, 8.0)
+QUIET_PERIOD_RANGE_S = (1.5, 6.0)
+QUIET_PERIOD_FACTORS = (0.4, 0.7, 1.0, 2.0)
+"""Multipliers for the length of the quiet periods. Each run picks one."""
+MAX_FAULTS_PER_BURST_CHOICES = (1, 2, 3, 5, 8)
+"""Upper limits on the number of faults in a burst. Each run picks one."""
+SINGLE_FAULT_PROBABILITY, ALL_FAULTS_PROBABILITY = 0.15, 0.15
+"""The fractions of seeds that use only one fault and that use all faults."""
+SEQUENCE_PROBABILITY = 0.35
+"""The fraction of bursts that are a predefined fault sequence."""
+BACKGROUND_FAULT_PROBABILITY = 0.3
+"""The probability that a fault with a `background_range` is active at low intensity for the whole run."""
+SLOW_DISKS_PROBABILITY = 0.15
+"""The fraction of seeds in which disks are permanently slow."""
+GROUP_CHURN_PROBABILITY = 0.4
+"""The fraction of seeds in which the group directory changes."""
+SHARD_FAULT_PROBABILITY = 0.65
+"""The fraction of sharded runs that have each of the faults in `faults.shards`."""
+RARE_SCENARIO_PROBABILITY = 0.5
+"""The fraction of seeds that include a rare-path scenario."""
+RARE_SCENARIO_MIN_RUN_S = 20.0
+"""The minimum run length for a rare-path scenario, which leaves time for activity before and after it."""
+RARE_SCENARIO_MIN_NODES = 3
+"""The scenarios need a leader, a follower, and a third node that is absent or gets elected."""
+
+
+def generate_injections(seed: int | str, context: FaultContext, names: Sequence[str]) -> tuple[Injection, ...]:
+    """Return a run's injections of the faults in `names` within the window of `context`, sorted by start time."""
+    if context.end_s <= context.begin_s:
+        return ()
+    injections = [
+        *_generate_lasting(Random(f"{seed}/lasting"), context, names, PersistentSlowDisk.name, SLOW_DISKS_PROBABILITY),
+        *_generate_lasting(Random(f"{seed}/groups"), context, names, GroupChurn.name, GROUP_CHURN_PROBABILITY),
+        *_generate_transient(seed, context, names),
+    ]
+    for name in SHARDED_ONLY_FAULTS if context.is_sharded else ():
+        injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
+    return tuple(sorted(injections, key=lambda injection: injection.at_s))
+
+
+def _generate_lasting(
+    random: Random, context: FaultContext, names: Sequence[str], name: str, probability: float
+) -> list[Injection]:
+    """Return, with the given probability, a fault that lasts through many bursts of the others."""
+    if name not in names or (len(names) > 1 and random.random() >= probability):
+        return []
+    return FAULTS[name].generate(random, context)
+
+
+def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[str]) -> list[Injection]:
+    """Return the injections that end before the healing phase.
+
+    These are background faults, bursts and possibly a rare-path scenario.
+    """
+    random = Random(f"{seed}/faults")
+    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name}
+    enabled = [name for name in FAULTS if name in names and name not in excluded]
+    if not enabled:
+        return []
+    chosen = _choose_faults(random, enabled)
+    weights = {name: 0.05 + random.random() ** 2 for name in chosen}
+    max_per_burst, quiet_factor = random.choice(MAX_FAULTS_PER_BURST_CHOICES), random.choice(QUIET_PERIOD_FACTORS)
+    injections = _generate_background(random, context, chosen)
+    sequences = [
+        sequence
+        for sequence in SEQUENCES
+        if len(chosen) > 1 and sequence.faults <= set(enabled) and sequence.applies_to(context)
+    ]
+    at_s = context.begin_s + random.uniform(*FIRST_BURST_DELAY_RANGE_S)
+    while at_s < context.end_s - BURST_LENGTH_RANGE_S[0]:
+        sequence = random.choice(sequences) if sequences and random.random() < SEQUENCE_PROBABILITY else None
+        length_s = random.uniform(*(sequence.duration_range_s if sequence is not None else BURST_LENGTH_RANGE_S))
+        burst = replace(context, begin_s=at_s, end_s=min(at_s + length_s, context.end_s))
+        if sequence is None:
+            injections += _generate_burst(random, burst, chosen, weights, random.randint(1, max_per_burst))
+        elif burst.end_s - burst.begin_s >= sequence.duration_range_s[0]:
+            injections += sequence.generate(random, burst)
+        at_s = burst.end_s + quiet_factor * random.uniform(*QUIET_PERIOD_RANGE_S)
+    return _add_rare_scenario(Random(f"{seed}/accident"), context, names, injections)
+
+
+def _add_rare_scenario(
+    random: Random, context: FaultContext, names: Sequence[str], injections: list[Injection]
+) -> list[Injection]:
+    scenarios = [
+        scenario for scenario in RARE_PATH_SEQUENCES if scenario.faults <= set(names) and scenario.applies_to(context)
+    ]
+    is_large_enough = (
+        context.end_s - context.begin_s >= RARE_SCENARIO_MIN_RUN_S and context.nodes >= RARE_SCENARIO_MIN_NODES
+    )
+    if not scenarios or not is_large_enough or random.random() >= RARE_SCENARIO_PROBABILITY:
+        return injections
+    # Protocol-specific scenarios get double weight, because campaigns for other protocols never run them.
+    scenario = random.choice([*scenarios, *(item for item in scenarios if item.protocol is not None)])
+    length_s = random.uniform(*scenario.duration_range_s)
+    begin_s = random.uniform(context.begin_s + FIRST_BURST_DELAY_RANGE_S[1], context.end_s - length_s)
+    burst = replace(context, begin_s=begin_s, end_s=begin_s + length_s)
+    # Remove the injections that overlap the scenario, but keep the background faults, which last for the whole run.
+    non_overlapping = [
+        item
+        for item in injections
+        if item.at_s == context.begin_s or item.at_s > burst.end_s or item.at_s + item.for_s < burst.begin_s
+    ]
+    return non_overlapping + scenario.generate(random, burst)
+
+
+def _choose_faults(random: Random, enabled: list[str]) -> list[str]:
+    """Return the subset of the enabled faults that this run uses: one, all, or a random selection."""
+    roll = random.random()
+    if roll < SINGLE_FAULT_PROBABILITY:
+        return [random.choice(enabled)]
+    if roll < SINGLE_FAULT_PROBABILITY + ALL_FAULTS_PROBABILITY:
+        return enabled
+    probability = random.uniform(0.15, 0.75)
+    return [name for name in enabled if random.random() < probability] or [random.choice(enabled)]
+
+
+def _generate_background(random: Random, context: FaultContext, chosen: list[str]) -> list[Injection]:
+    injections = []
+    for name in chosen:
+        amount_range = FAULTS[name].background_range
+        if amount_range is not None and random.random() < BACKGROUND_FAULT_PROBABILITY:
+            at_s = context.begin_s
+            injections.append(Injection(name, at_s, context.end_s - at_s, "all", random.uniform(*amount_range)))
+    return injections
+
+
+def _generate_burst(
+    random: Random, burst: FaultContext, names: list[str], weights: dict[str, float], count: int
+) -> list[Injection]:
+    if not names:
+        return []
+    selected = random.choices(names, [weights[name] for name in names], k=count)
+    return [injection for name in selected for injection in FAULTS[name].generate(random, burst)]

@@ -1,0 +1,581 @@
+"""Executes one simulated run: starts a cluster, runs workloads under faults, heals it and checks the results.
+
+```python
+result = run(generate_plan(seed=7, options=PlanOptions(faults=("crash", "partition-isolation"))))
+```
+
+The cluster hosts one or several services. Each has its own group, clients and checkers, and they share the nodes' WAL.
+
+The *safety phase* lasts from 0 to `plan.duration_s`. Clients run their workload while faults are injected. Operations
+may fail, but no invariant may be violated.
+
+In the *healing phase*, all faults end and the cluster must recover: it must have a leader, every client must make
+progress, and all members must converge to the same state. Finally, the histories that the clients recorded are checked.
+
+The protocol invariants and the agreement between stores are checked throughout, and the first violation ends the run.
+
+A run depends only on its plan, so the same plan always gives the same `RunResult.digest`.
+"""
+
+from __future__ import annotations
+
+import gc
+import traceback
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any, cast
+
+from quorate.consensus.api.replica import Message, NodeId
+from quorate.consensus.registry import PROTOCOLS
+from quorate.lab.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
+from quorate.lab.simulation.faults.disks import PersistentSlowDisk
+from quorate.lab.simulation.faults.groups import choose_late_service
+from quorate.lab.simulation.harness.cluster import (
+    LATE_SERVICE_GROUP,
+    PEER_PORT,
+    ClusterSettings,
+    SimulatedCluster,
+    client_port,
+    node_host,
+    service_group_ids,
+)
+from quorate.lab.simulation.harness.operator import members_of
+from quorate.lab.simulation.harness.workload import CheckedStore, SimulatedService, Workload, is_variant_seed
+from quorate.lab.simulation.harness.world import World
+from quorate.lab.simulation.invariants.observer import InvariantObserver
+from quorate.lab.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
+from quorate.lab.simulation.invariants.shards import ShardInvariants
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
+from quorate.lab.simulation.runner.fault_generator import generate_injections
+from quorate.lab.simulation.runtime.cpu_cost import CpuCostModel
+from quorate.lab.simulation.runtime.gc_control import isolated_run
+from quorate.lab.simulation.runtime.machine import Machine
+from quorate.lab.simulation.runtime.message_faults import MessageFaults
+from quorate.lab.simulation.runtime.network import Address
+from quorate.lab.simulation.runtime.plan import Plan, RunResult, service_names
+from quorate.lab.simulation.runtime.scheduler import DeadlockError, Simulation
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.tracing.labels import TrafficLabeler
+from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
+from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.registry import SERVICES
+from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
+from quorate.node.group_manager import resolve_protocol
+from quorate.node.sharding.operations import SHARDED_SERVICE
+from quorate.services.sharded import AnyService
+
+SPARE_NODES = 2
+CLIENTS_START_S = 0.5
+FAULTS_START_S = 1.0
+PROGRESS_TIMEOUT_S = 40.0
+"""The time for all clients to make progress after the faults end. Sessions may have to expire and clients to
+reconnect.
+"""
+FINISH_TIMEOUT_S = 40.0
+MEMBERSHIP_TIMEOUT_S = 40.0
+"""The time for membership changes to finish. Several nodes may have to resync, one after another."""
+CONVERGENCE_TIMEOUT_S = 20.0
+PENDING_READS_TIMEOUT_S = 5.0
+"""The time for pending reads to finish. It is generous, because by then all clients have stopped and there is a
+leader.
+"""
+GRACE_OPERATIONS = 40.0
+"""Client timeouts are extended by the time that a client takes for this many operations, which is long at low rates."""
+SLOW_DISK_TIMEOUT_FACTOR = 3.0
+"""The timeouts above are multiplied by this factor when disks are permanently slow."""
+MAX_LEADERLESS_S = 30.0
+"""The longest that a group may have no leader after the faults end, even with slow disks."""
+POLL_INTERVAL_S = 0.25
+REQUIRED_COVERAGE = (
+    *("elections", "step downs", "snapshots sent", "snapshots installed", "reads confirmed"),
+    *("reads failed", "messages dropped", "messages delayed", "messages duplicated", "connections reset"),
+    *("crashes", "power losses", "torn writes"),
+    *("partitions", "directories quarantined", "configuration changes", "joint configurations", "learners promoted"),
+    *("members removed", "leaders removed", "resyncs", "transfers completed", "transfers aborted"),
+    *("removed nodes exited", "wipe", "checksums compared"),
+    *("groups created", "groups dropped", "replicas removed", "replicas returned", "writes to created groups"),
+)
+"""The coverage counters that a campaign with all faults must hit, in addition to those of its protocols and service.
+
+A check proves nothing if the situation that it checks never occurs.
+"""
+LATE_SHARDING_PROBABILITY = 0.3
+"""The fraction of sharded runs that are first resharded when they already have data, up to a third into the run."""
+RARE_SCENARIO_COVERAGE = (
+    *("elections in joint configuration", "stale term responses", "read responses after restart"),
+)
+"""The coverage counters that the scenarios in `faults.scenarios.rare_paths` hit with every protocol."""
+SNAPSHOT_TRUNCATION_KEY = "truncations by snapshot"
+LATE_SERVICE_KEY = "services enabled"
+RARE_COVERAGE = (
+    "gaps filled",
+    "void entries",
+    "configurations learned in phase 1",
+    SNAPSHOT_TRUNCATION_KEY,
+    LATE_SERVICE_KEY,
+    *RARE_SCENARIO_COVERAGE,
+)
+"""The coverage counters that only long campaigns are required to hit."""
+MAX_TRACE_EVENTS = 50_000
+"""The number of events that a trace keeps. It is far more than a report shows, but still bounds memory use."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlanOptions:
+    """The parameters from which a simulator `Plan` is generated for each seed. The fields are as in `Plan`."""
+
+    protocol: str | None = None
+    service: str = "zookeeper"
+    nodes: int = 3
+    clients: int = 10
+    operations_per_s: float = 100.0
+    duration_s: float = 60.0
+    faults: tuple[str, ...] = tuple(FAULTS)
+    shards: int = 1
+
+
+def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
+    """Return the coverage counters that a campaign of `runs` plans like this one must hit if all faults are enabled."""
+    protocols = _protocols_of(plan.protocol, plan.service)
+    protocol_keys = dict.fromkeys(
+        name for protocol in sorted(protocols) for name in PROTOCOL_COVERAGE_KEYS[protocol.partition(":")[0]]
+    )
+    services = _services_of(plan.service)
+    service_keys = dict.fromkeys(name for service in services for name in service.required_coverage)
+    required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
+    if plan.shards > 1:
+        required += tuple(name for service in services for name in service.sharded_coverage)
+    if len(services) > 1:
+        required += (LATE_SERVICE_KEY,)
+    if not any(service.supports_write_burst for service in services):
+        # Only clients that write without waiting for responses leave such a long uncommitted tail on an isolated
+        # leader.
+        required = tuple(name for name in required if name != SNAPSHOT_TRUNCATION_KEY)
+    return required if runs >= FULL_COVERAGE_MIN_RUNS else tuple(name for name in required if name not in RARE_COVERAGE)
+
+
+def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService | None = None) -> Plan:
+    """Generate the plan for a seed.
+
+    A protocol with explicit quorum sizes does not support membership changes, so faults that need them are omitted.
+
+    Args:
+        seed: Determines the fault schedule and all other random choices of the run.
+        options: The cluster size, workload and enabled faults.
+        service: A custom service to use instead of those in `options.service`.
+
+    Raises:
+        KeyError: `options.faults` names an unknown fault.
+    """
+    for name in options.faults:
+        if name not in FAULTS:
+            raise KeyError(name)
+    protocols = _protocols_of(options.protocol, options.service)
+    base_protocols = frozenset(name.partition(":")[0] for name in protocols)
+    clients_can_restart = any(each.clients_can_restart for each in _services_of(options.service, service))
+    setting = FaultContext(
+        options.nodes, options.clients, FAULTS_START_S, options.duration_s, base_protocols, clients_can_restart
+    )
+    setting = replace(setting, is_sharded=options.shards > 1)
+    faults = options.faults
+    if any(quorum_sizes(name) is not None for name in protocols):
+        faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)
+    return Plan(
+        seed=seed,
+        protocol=options.protocol,
+        service=",".join(service_names(options.service)),
+        nodes=options.nodes,
+        clients=options.clients,
+        operations_per_s=options.operations_per_s,
+        duration_s=options.duration_s,
+        faults=faults,
+        injections=tuple(generate_injections(seed, setting, faults)),
+        shards=options.shards,
+    )
+
+
+def _services_of(spec: str, custom: SimulatedService | None = None) -> list[SimulatedService]:
+    return [custom] if custom is not None else [SERVICES[name] for name in service_names(spec)]
+
+
+def _protocols_of(protocol: str | None, service: str) -> frozenset[str]:
+    """Return the names of all protocols that some group uses."""
+    return frozenset(parse_protocols(protocol, service_names(service)).values())
+
+
+def run_seed(seed: int, options: PlanOptions, *, record: bool = False) -> RunResult:
+    """Generate the plan for `seed` and execute it."""
+    return run(generate_plan(seed, options), record=record)
+
+
+def run(plan: Plan, *, record: bool = False, service: SimulatedService | None = None) -> RunResult:
+    """Execute a plan and return its result. A violation is returned in the result, not raised.
+
+    Args:
+        plan: The run to execute.
+        record: Whether to include a trace in the result. Tracing does not affect the run.
+        service: A custom service to use instead of those in `plan.service`.
+    """
+    result = RunResult(plan)
+    with isolated_run():
+        simulated_run = _Run(plan, _services_of(plan.service, service), record)
+        try:
+            simulated_run.execute()
+        except Violation as violation:
+            result.violation = violation
+            result.violated_at_s = simulated_run.simulation.now_s
+            simulated_run.record_final_violation(violation)
+            _clear_tracebacks(violation)
+        result.coverage = simulated_run.coverage()
+        result.digest = simulated_run.simulation.digest()
+        result.simulated_s = simulated_run.simulation.now_s
+        result.trace = simulated_run.simulation.trace
+        simulated_run.close()
+        del simulated_run
+        gc.collect(0)  # No collection ran during the run, so all of its objects are in the youngest generation.
+    return result
+
+
+def _clear_tracebacks(error: BaseException | None) -> None:
+    """Clear the local variables in an exception's tracebacks, which would otherwise keep the whole simulation alive."""
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__cause__ or error.__context__
+
+
+class _ServiceReplicas:
+    """Creates one service for each start of a node, and compares the stores of its replicas."""
+
+    def __init__(
+        self, service: SimulatedService, seed: int, simulation: Simulation, on_violation: Callable[[Violation], None]
+    ) -> None:
+        cpu_cost = CpuCostModel(simulation.running_machine, on_violation)
+        self.checker = StateHashChecker(on_violation, cpu_cost.record_changes)
+        self.stores: dict[NodeId, CheckedStore] = {}
+        self.starts: dict[str, tuple[NodeId, float, int]] = {}
+        """Maps each host to (node, time of its last start, highest state version of any store at that time)."""
+        self.shard_invariants: ShardInvariants | None = None
+        """Set if the service is going to be sharded. `stores` and `starts` then stay empty."""
+        self._create = (service.create_variant if is_variant_seed(seed) else None) or service.create
+        self._simulation = simulation
+
+    def create_service(self, node: NodeId) -> AnyService:
+        service: Any = self._create(node, self.checker)
+
+        def create_store(*shard: int) -> CheckedStore:
+            store: CheckedStore = service.create_store(*shard)
+            if self.shard_invariants is not None:
+                assert isinstance(store, ObservedStore)
+                store.shard_invariants = self.shard_invariants
+                return store
+            max_version = max((other.applied_count for other in self.stores.values()), default=0)
+            self.starts[node_host(node)] = node, self._simulation.now_s, max_version
+            self.stores[node] = store
+            return store
+
+        observed: AnyService = replace(service, create_store=create_store)
+        return observed
+
+
+class _Run:
+    """Connects the simulation, cluster, faults, workloads and checkers of one run, and drives its phases."""
+
+    def __init__(self, plan: Plan, services: Sequence[SimulatedService], record: bool) -> None:
+        self.plan = plan
+        self.simulation = Simulation(plan.seed)
+        self._fault_coverage = Counter[str]()
+        simulation = self.simulation
+        cluster_protocol, late_position = plan.protocol, None
+        if (late := choose_late_service(plan, len(services))) is not None:
+            by_service = parse_protocols(plan.protocol, [service.name for service in services])
+            name = services[late.position].name
+            simulation.at(late.at_s, self._enable_service, name, by_service.pop(name))
+            cluster_protocol, late_position = format_protocols(by_service), late.position
+        by_group = dict(zip(service_group_ids(len(services), late_position), services, strict=True))
+        if record:
+            simulation.trace = Trace(MAX_TRACE_EVENTS)
+            labelers = {client_port(group_id): service.describe for group_id, service in by_group.items()}
+            simulation.network.describe = TrafficLabeler(PEER_PORT, labelers)
+        simulation.on_unhandled = self._on_unhandled_error
+        message_faults = MessageFaults(Random(f"{plan.seed}/mailbox"))
+        members = range(plan.nodes)
+        # A group that is created during the run may use any protocol.
+        names = sorted({*PROTOCOLS, *_protocols_of(plan.protocol, plan.service)})
+        protocols = {name: resolve_protocol(name, PROTOCOLS) for name in names}
+        self._observer = InvariantObserver(
+            members, self._on_violation, message_faults, self._trace if record else None, protocols
+        )
+        self._replicas = {
+            group_id: _ServiceReplicas(service, plan.seed, simulation, self._on_violation)
+            for group_id, service in by_group.items()
+        }
+        simulation.network.on_listening = self._on_listening
+        self._violation: Violation | None = None
+        self._leaderless_since_s: dict[int, float] = {}
+        self._cluster = SimulatedCluster(
+            simulation,
+            ClusterSettings(
+                plan.nodes,
+                self._create_services(0),
+                cluster_protocol,
+                SPARE_NODES,
+                late_position=late_position,
+                shards=plan.shards,
+            ),
+            protocols=self._observed_protocols,
+            services=self._create_services,
+        )
+        self._world = World(
+            simulation,
+            self._cluster,
+            self._observer,
+            plan.clients,
+            self._on_violation,
+            message_faults=message_faults,
+            coverage=self._fault_coverage,
+        )
+        for group_id, service in by_group.items():
+            if plan.shards > 1 and service.name == SHARDED_SERVICE:
+                self._replicas[group_id].shard_invariants = self._world.shards.invariants
+        self._has_tasks = any(service.name == SHARDED_SERVICE for service in by_group.values())
+        self._workloads = [
+            Workload(
+                simulation,
+                self._cluster.client_addresses(group_id),
+                plan,
+                service,
+                self._replicas[group_id].checker,
+                position,
+                len(services),
+                world=self._world,
+            )
+            for position, (group_id, service) in enumerate(by_group.items())
+        ]
+
+    # --- callbacks -------------------------------------------------------------------------------------
+
+    def _observed_protocols(self, node: NodeId) -> Any:
+        def receive(sender: NodeId, items: list[tuple[int, Message]]) -> None:
+            self._cluster.nodes[node].on_messages(sender, items)
+
+        return self._observer.protocols(node, self._cluster.machine(node).true_s, receive)
+
+    def _create_services(self, node: NodeId) -> list[AnyService]:
+        return [replicas.create_service(node) for replicas in self._replicas.values()]
+
+    def _enable_service(self, name: str, protocol: str) -> None:
+        self._world.record_trace("fault", f"the operator enables {name}")
+        self._world.groups.enable_service(name, protocol)
+
+    def _on_listening(self, address: Address) -> None:
+        """Check that a node accepts clients only after catching up to the state at its start, or after timing out."""
+        host, port = address
+        replicas = next((each for group_id, each in self._replicas.items() if client_port(group_id) == port), None)
+        if replicas is None or host not in replicas.starts:
+            return
+        node, started_s, max_version = replicas.starts[host]
+        version = replicas.stores[node].applied_count
+        election_timeout_s = self._cluster.config(node).timing.longest_election_timeout_ms / 1000
+        # Require only half of the timeout, because the node's clock may run fast.
+        if version < max_version and self.simulation.now_s - started_s < election_timeout_s / 2:
+            text = (
+                f"node {node} started serving clients at state version {version}, before catching up to {max_version}"
+            )
+            self._on_violation(Violation("serving before catch-up", text))
+
+    def _on_unhandled_error(self, machine: Machine, context: dict[str, Any]) -> None:
+        error = context.get("exception")
+        text = f"{machine.name}: {context.get('message')}: {error!r}"
+        self.simulation.stop(Violation("unhandled error", text, machine.name).caused_by(error))
+
+    def _on_violation(self, violation: Violation) -> None:
+        """Stop the run because a checker found a violation.
+
+        It is attributed to the running machine, if there is one.
+        """
+        machine = self.simulation.running_machine()
+        if not violation.place and machine is not None:
+            violation.place = machine.name
+        self._record_violation(violation, self.simulation.now_s if machine is None else machine.true_s())
+        self.simulation.stop(violation)
+
+    def _trace(self, node: NodeId, kind: str, text: str) -> None:
+        assert self.simulation.trace is not None
+        self.simulation.trace.note(f"node-{node}", self._cluster.machine(node).true_s(), kind, text)
+
+    def record_final_violation(self, violation: Violation) -> None:
+        """Add the violation that ended the run to the trace, unless one has already been recorded."""
+        self._record_violation(violation, self.simulation.now_s)
+
+    def _record_violation(self, violation: Violation, time_s: float) -> None:
+        trace = self.simulation.trace
+        if trace is not None and self._violation is None:
+            trace.note(violation.place or FAULTS_PLACE, time_s, "violation", str(violation))
+        self._violation = self._violation or violation
+
+    # --- phases ------------------------------------------------------------------------------
+
+    def execute(self) -> None:
+        """Run the safety phase, the healing phase and the final checks. Raise `Violation` if a check fails."""
+        plan, simulation, workloads = self.plan, self.simulation, self._workloads
+        try:
+            self._world.start()
+            for workload in workloads:
+                simulation.at(CLIENTS_START_S, workload.start)
+            if plan.shards > 1:
+                random = Random(f"{plan.seed}/first reshard")
+                at_s = random.uniform(0, plan.duration_s / 3) if random.random() < LATE_SHARDING_PROBABILITY else 0.0
+                simulation.at(at_s, self._world.shards.start_sharding, plan.shards)
+            self._world.schedule(plan.injections, FAULTS)
+            simulation.run_until(plan.duration_s)
+            self._world.heal()
+            for workload in workloads:
+                workload.require_progress()
+            grace_s = GRACE_OPERATIONS * plan.clients / plan.operations_per_s
+            self._wait_for(self._has_progress, PROGRESS_TIMEOUT_S + grace_s, "all clients to make progress")
+            for workload in workloads:
+                workload.stop()
+            if self._has_tasks:
+                self._world.shards.synchronize_clocks()
+            self._wait_for(
+                lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
+            )
+            self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
+            self._wait_for(self._are_groups_settled, MEMBERSHIP_TIMEOUT_S, "all changes to groups to finish")
+            self._wait_for(self._are_shards_settled, MEMBERSHIP_TIMEOUT_S, "all slot moves and transactions to finish")
+            self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
+            self._wait_for(self._are_workloads_settled, CONVERGENCE_TIMEOUT_S, "anti-entropy and handoffs to finish")
+            self._wait_for(
+                self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish"
+            )
+        except DeadlockError as error:
+            raise Violation("deadlock", str(error)) from error
+        # Run the check as a simulation step, so that a violation stops the simulation and is raised here.
+        simulation.after(0.0, self._check_final_state)
+        simulation.run_until(simulation.now_s)
+        for workload in workloads:
+            for violation in workload.violations():
+                raise violation
+
+    def _check_final_state(self) -> None:
+        for stores in self._stores_by_group():
+            for store in stores:
+                store.check_state()
+        for node in self._members():
+            for group in self._cluster.nodes[node].groups():
+                if divergent := group.corruption_checker.divergent_voters():
+                    text = f"node {node} reports that the data of nodes {divergent} differs in group {group.group_id}"
+                    self._on_violation(Violation("false corruption alarm", text))
+
+    def _wait_for(self, condition: Callable[[], bool], timeout_s: float, description: str) -> None:
+        """Run the simulation until `condition` holds, or raise a "liveness" violation after `timeout_s`."""
+        if any(injection.fault == PersistentSlowDisk.name for injection in self.plan.injections):
+            timeout_s *= SLOW_DISK_TIMEOUT_FACTOR
+        deadline_s = self.simulation.now_s + timeout_s
+        while not condition():
+            if self.simulation.now_s >= deadline_s:
+                raise Violation(
+                    "liveness",
+                    f"timed out after {timeout_s:.0f} s waiting for {description} after the faults ended: "
+                    f"{self._describe()}",
+                )
+            self._check_elections()
+            self.simulation.run_until(self.simulation.now_s + POLL_INTERVAL_S)
+
+    def _check_elections(self) -> None:
+        """Detect an election livelock. The other limits are so generous that a lucky election would hide one."""
+        now_s = self.simulation.now_s
+        for group in (CLUSTER_GROUP, *self._world.service_groups()):
+            if group == LATE_SERVICE_GROUP and self._world.groups.is_service_missing():
+                continue  # A membership change delays its creation.
+            if self._cluster.leader(group) is not None:
+                self._leaderless_since_s.pop(group, None)
+            elif now_s - self._leaderless_since_s.setdefault(group, now_s) > MAX_LEADERLESS_S:
+                text = f"group {group} has had no leader for {MAX_LEADERLESS_S:.0f} s since the faults ended"
+                raise Violation("liveness", f"{text}: {self._describe()}")
+
+    def _has_progress(self) -> bool:
+        has_leaders = all(self._cluster.leader(group_id) is not None for group_id in self._world.service_groups())
+        return has_leaders and all(workload.has_progressed() for workload in self._workloads)
+
+    def _has_converged(self) -> bool:
+        members = self._members()
+        if self._world.operator.unsettled_reason() or not members:
+            return False
+        return all(len({store.applied_count for store in stores}) == 1 for stores in self._stores_by_group())
+
+    def _stores_by_group(self) -> list[list[CheckedStore]]:
+        """Return the members' stores for each unsharded service and for each shard."""
+        members = self._members()
+        by_group = [
+            [each.stores[node] for node in members] for each in self._replicas.values() if each.shard_invariants is None
+        ]
+        for group_id in self._world.shards.groups().values():
+            groups = [self._cluster.group(node, group_id) for node in members]
+            by_group.append([cast(CheckedStore, group.store) for group in groups if group is not None])
+        return by_group
+
+    def _members(self) -> list[NodeId]:
+        return sorted(members_of(self._world.operator.latest_members()))
+
+    def _is_membership_settled(self) -> bool:
+        return not self._world.operator.unsettled_reason()
+
+    def _are_groups_settled(self) -> bool:
+        return not self._world.groups.unsettled_reason()
+
+    def _are_shards_settled(self) -> bool:
+        return not self._world.shards.unsettled_reason()
+
+    def _are_workloads_settled(self) -> bool:
+        return not any(workload.unsettled_reason() for workload in self._workloads)
+
+    def _has_no_pending_reads(self) -> bool:
+        """Return whether every read has been confirmed or failed.
+
+        A client would wait for a pending one until it disconnects.
+        """
+        return not any(
+            self._observer.groups[group_id].pending_read_ids(node)
+            for group_id in self._world.service_groups()
+            for node in self._members()
+            if self._cluster.group(node, group_id) is not None
+        )
+
+    def _describe(self) -> str:
+        nodes = "; ".join(
+            f"group {group_id} on node {node}: {role} in term {term}, leader {leader}, applied {applied}"
+            for group_id in self._world.service_groups()
+            for node, (role, leader, term, applied) in sorted(self._cluster.describe(group_id).items())
+        )
+        unsettled = self._world.operator.unsettled_reason() or self._world.groups.unsettled_reason()
+        members = f"; members: {unsettled}" if unsettled else ""
+        if unsettled := self._world.shards.unsettled_reason():
+            members += f"; shards: {unsettled}"
+        for unsettled in filter(None, map(Workload.unsettled_reason, self._workloads)):
+            members += f"; replicas: {unsettled}"
+        return f"{nodes}{members}; {self._completed()} operations completed in total"
+
+    def _completed(self) -> int:
+        return sum(workload.completed() for workload in self._workloads)
+
+    # --- results and cleanup ---------------------------------------------------------------------------
+
+    def coverage(self) -> Counter[str]:
+        coverage = Counter[str]()
+        for workload in self._workloads:
+            coverage.update(workload.coverage)
+        coverage.update(self._fault_coverage)
+        coverage.update({name.replace("_", " "): count for name, count in self._observer.coverage().items()})
+        coverage["connections reset"] += self.simulation.network.connections_reset
+        coverage["operations"] = self._completed()
+        coverage["checksums compared"] = sum(each.checker.checksums_compared for each in self._replicas.values())
+        return coverage
+
+    def close(self) -> None:
+        """Kill all simulated machines, so that none outlives the run."""
+        for host in list(self.simulation.machines):
+            self.simulation.kill(host)

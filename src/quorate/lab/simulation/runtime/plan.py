@@ -1,0 +1,218 @@
+"""The plan that reproduces a simulator run (seed, cluster, workload and fault schedule), and the run's result.
+
+All faults are generated before a run starts and are listed in its plan. A failing run can therefore be shrunk by
+removing items from the plan, and a plan file is enough to reproduce it.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from types import MappingProxyType
+
+import msgspec
+
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.tracing.trace import Trace
+from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.protocols import check_quorums, parse_protocols
+from quorate.services.registry import SERVICES
+
+ALL_SERVICES = "all"
+MAX_SHARDS = 64
+MAX_CLIENTS = 250
+"""A client's number determines the last part of its address, and the final checks need one more per service."""
+MAX_OPERATIONS_PER_S = 100_000.0
+MAX_DURATION_S = 1_000_000.0
+TARGET_PATTERN = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
+
+RENAMED_FAULTS: Mapping[str, str] = MappingProxyType(
+    {
+        "loss": "packet-loss",
+        "resets": "connection-reset",
+        "power-loss-in-operation": "power-loss-during-io",
+        "power-loss-amid-names": "power-loss-after-dir-change",
+        "stop": "graceful-stop",
+        "coup": "leader-churn",
+        "transfer": "leader-transfer",
+        "crash-amid-change": "crash-during-reconfig",
+        "crash-amid-read": "crash-during-read",
+        "hurry": "write-burst",
+        "lasting-slow-disk": "persistent-slow-disk",
+    }
+)
+"""Maps each former fault name to its current name, so that older plan files still load."""
+
+
+class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One fault scheduled in a simulation plan, with its start time, duration and target."""
+
+    fault: str
+    """Key in `quorate.lab.simulation.faults.FAULTS`."""
+    at_s: float
+    """True time at which the fault starts."""
+    for_s: float = msgspec.field(name="for_s")
+    """Duration of the fault, or 0 if it is instantaneous."""
+    target: str = ""
+    """Affected machines, as a comma-separated list of node numbers, "leader", "follower", "majority", "all" and clients
+    such as "client-3". Each fault defines which targets it accepts.
+    """
+    amount: float = 0.0
+    """Intensity of the fault. Each fault defines its meaning."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """All inputs that determine a simulator run. Times are in simulated seconds."""
+
+    seed: int
+    protocol: str | None = None
+    """Consensus protocol as in `NodeConfig`. None selects each service's default."""
+    service: str = "zookeeper"
+    """A comma-separated list of the services that the cluster hosts together, or "all"."""
+    nodes: int = 3
+    clients: int = 10
+    """Number of concurrent clients, which are assigned to the services round-robin."""
+    operations_per_s: float = 100.0
+    """Combined rate of all clients."""
+    duration_s: float = 60.0
+    """Duration of the safety phase. The healing phase follows it."""
+    faults: tuple[str, ...] = ()
+    """Names of the faults from which `injections` was generated."""
+    injections: tuple[Injection, ...] = ()
+    client_numbers: tuple[int, ...] | None = None
+    """The clients that take part, or None for all of them."""
+    max_operations: int | None = None
+    """Each client stops after this many operations."""
+    shards: int = 1
+    """The number of shards to which the objects service is resharded early in the run. With 1, it stays unsharded."""
+
+    def active_clients(self) -> tuple[int, ...]:
+        """Return the numbers of the clients that take part."""
+        return tuple(range(self.clients)) if self.client_numbers is None else self.client_numbers
+
+
+def choose_size(seed: int, nodes: range, shards: range) -> tuple[int, int]:
+    """Return the numbers of nodes and shards for one seed of a campaign that covers several sizes."""
+    random = Random(f"{seed}/size")
+    return random.choice(nodes), random.choice(shards)
+
+
+def service_names(spec: str) -> tuple[str, ...]:
+    """Return the names in `Plan.service`, in the order in which the nodes host the services."""
+    names = SERVICES if spec == ALL_SERVICES else dict.fromkeys(name.strip() for name in spec.split(","))
+    return tuple(sorted(names, key=lambda name: SERVICES[name].group_id if name in SERVICES else math.inf))
+
+
+@dataclass(slots=True)
+class RunResult:
+    """The result of a simulator run: its violation (if any), coverage counters and digest."""
+
+    plan: Plan
+    violation: Violation | None = None
+    violated_at_s: float = 0.0
+    coverage: Counter[str] = field(default_factory=Counter)
+    """Counts of the events that the run exercised, such as elections, snapshots sent, crashes and watches fired."""
+    digest: str = ""
+    """Hash of the run. Identical runs have the same digest."""
+    simulated_s: float = 0.0
+    trace: Trace | None = None
+    """Set only if a trace was requested."""
+
+
+def find_plan_error(plan: Plan) -> str:
+    """Return a message that describes the first invalid field of `plan`, or "" if the plan is valid.
+
+    Service names, fault names and the valid amounts for each fault are checked by the modules that define them.
+    """
+    return next(_plan_errors(plan), "")
+
+
+def _plan_errors(plan: Plan) -> Iterator[str]:
+    try:
+        check_quorums(parse_protocols(plan.protocol, service_names(plan.service)), plan.nodes)
+    except ValueError as error:
+        yield f"protocol: {error}"
+    if not 1 <= plan.nodes <= MAX_MEMBERS:
+        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_MEMBERS}"
+    if not 1 <= plan.shards <= MAX_SHARDS:
+        yield f"shards is {plan.shards}; it must be from 1 to {MAX_SHARDS}"
+    if plan.shards > 1 and {"objects", "eventual"}.isdisjoint(service_names(plan.service)):
+        yield f"shards is {plan.shards}, but only the objects service can be sharded; add it to the services"
+    if plan.shards > 1 and ":" in (plan.protocol or ""):
+        yield f"shards is {plan.shards}, but a cluster with fixed quorum sizes cannot be sharded"
+    if not 1 <= plan.clients <= MAX_CLIENTS:
+        yield f"clients is {plan.clients}; it must be from 1 to {MAX_CLIENTS}"
+    for name, value, maximum in (
+        ("operations_per_s", plan.operations_per_s, MAX_OPERATIONS_PER_S),
+        ("duration_s", plan.duration_s, MAX_DURATION_S),
+    ):
+        if not 0 < value <= maximum:  # This also rejects NaN.
+            yield f"{name} is {value}; it must be more than 0, and at most {maximum:.0f}"
+    if plan.max_operations is not None and plan.max_operations < 1:
+        yield f"max_operations is {plan.max_operations}; it must be at least 1"
+    numbers = plan.client_numbers or ()
+    for number in numbers:
+        if not 0 <= number < plan.clients:
+            yield (
+                f"client_numbers contains {number}; with {plan.clients} clients, numbers must be from 0 to "
+                f"{plan.clients - 1}"
+            )
+    if len(set(numbers)) < len(numbers):
+        yield "client_numbers contains a duplicate"
+    for index, injection in enumerate(plan.injections):
+        for problem in _injection_errors(injection, plan):
+            yield f"injections[{index}] ({injection.fault}): {problem}"
+
+
+def _added_member_count(plan: Plan) -> int:
+    """Return how many members the plan can add. They get the numbers after those of the initial nodes."""
+    return sum(injection.fault == "add-member" for injection in plan.injections)
+
+
+def _injection_errors(injection: Injection, plan: Plan) -> Iterator[str]:
+    for name, value in (("at_s", injection.at_s), ("for_s", injection.for_s)):
+        if not 0 <= value <= MAX_DURATION_S:  # This also rejects NaN.
+            yield f"{name} is {value}; it must be from 0 to {MAX_DURATION_S:.0f}"
+    if not math.isfinite(injection.amount):
+        yield f"amount is {injection.amount}; it must be finite"
+    for part in injection.target.split(",") if injection.target else ():
+        match = TARGET_PATTERN.fullmatch(part)
+        if match is None:
+            yield (
+                f"target {injection.target!r} contains {part!r}; a target is a comma-separated list of all, leader, "
+                "follower, majority, node numbers and client-N"
+            )
+        elif match["node"] and int(match["node"]) >= plan.nodes + _added_member_count(plan):
+            yield f"target {injection.target!r}: there is no node {part}; nodes are numbered from 0 to {plan.nodes - 1}"
+        elif match["client"] and int(match["client"]) >= plan.clients:
+            yield f"target {injection.target!r}: there is no {part}; clients are numbered from 0 to {plan.clients - 1}"
+
+
+def write_plan(plan: Plan, path: Path) -> None:
+    """Save the plan as a JSON file that `read_plan` can load."""
+    path.write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=1) + b"\n")
+
+
+def read_plan(path: Path) -> Plan:
+    """Load a plan file, and replace former fault names with the current ones.
+
+    Raises `OSError` if the file cannot be read, and `ValueError` if it is malformed. Use `find_plan_error` to validate
+    the values.
+    """
+    try:
+        plan = msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(f"{path} is not a valid simulator plan: {error}") from error
+    return msgspec.structs.replace(
+        plan,
+        faults=tuple(RENAMED_FAULTS.get(name, name) for name in plan.faults),
+        injections=tuple(
+            msgspec.structs.replace(injection, fault=RENAMED_FAULTS.get(injection.fault, injection.fault))
+            for injection in plan.injections
+        ),
+    )

@@ -1,0 +1,68 @@
+"""Runs eventually consistent objects in simulator campaigns, next to one client of strongly consistent ones."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.lab.simulation.harness.framed_wire import describe
+from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.workloads.eventual.client import run_client
+from quorate.lab.simulation.workloads.eventual.history import EventualHistory
+from quorate.lab.simulation.workloads.eventual.observer import ClusterObserver
+from quorate.lab.simulation.workloads.objects import client as strong
+from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.services.sharded import ShardedService
+
+
+class _StrongClient(strong.WorkloadClient):
+    """A client of strongly consistent objects. It schedules no tasks, because these workers have skewed clocks."""
+
+    def activities(self) -> list[Callable[[], Awaitable[None]]]:
+        return [self.run_transaction, self.read]
+
+
+def _make_service(node: NodeId, checker: StateHashChecker) -> ShardedService:
+    return ShardedService(
+        "objects", partial(ObservedStore, checker, node), lambda host, config: checker.create_router(host, config)
+    )
+
+
+def _create_scenario(workload: Workload) -> Scenario:
+    assert workload.world is not None
+    history, numbers = EventualHistory(workload.coverage), workload.assigned_numbers
+    observer = ClusterObserver(workload.world, workload.plan, history)
+    workload.checker.create_router = observer.create_router
+    pause_s = workload.plan.clients / workload.plan.operations_per_s
+
+    async def client(world: ClientWorld) -> None:
+        if len(numbers) > 1 and world.number == numbers[-1]:
+            await strong.run_client(_StrongClient, 2 * pause_s, world)
+        else:
+            await run_client(history, pause_s, world)
+
+    def find_violations() -> Iterator[Violation]:
+        for check, text in history.violations(observer.final_marks()):
+            yield Violation(check, text)
+
+    finish = partial(strong.check_final_state, _StrongClient.cells)
+    return Scenario(client, finish, find_violations=find_violations, unsettled_reason=observer.unsettled_reason)
+
+
+EVENTUAL: Final = SimulatedService(
+    "objects",
+    _make_service,
+    describe,
+    _create_scenario,
+    required_coverage=(
+        *(f"{kind} at level {level}" for kind in ("writes", "reads") for level in ("one", "quorum", "all")),
+        *("boards deleted", "boards listed", "unknown outcomes", "problem unavailable", "overlapping quorums"),
+        *("concurrent register writes", "requests on isolated replicas", "anti-entropy repairs", "read repairs"),
+        *("extra contexts", "calls run again", "local log full", "transactions completed"),
+    ),
+    sharded_coverage=("slot moves", "shards dropped", "handoffs", "replica IDs renewed", "requests forwarded"),
+)

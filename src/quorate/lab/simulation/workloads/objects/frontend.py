@@ -1,0 +1,160 @@
+"""A minimal framed protocol through which simulated clients call the objects frontend instead of using HTTP.
+
+The frame format is defined in `quorate.lab.simulation.harness.framed_wire`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, Literal, cast
+
+import msgspec
+
+from quorate.common.runtime.framing import FrameDecoder, FrameError
+from quorate.lab.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
+from quorate.objects.protocol.messages import ObjectName, Problem
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
+from quorate.services.objects.router import ObjectsRouter
+
+DEADLINE_S: Final = 2.0
+DELETE: Final = "delete"
+"""The value of `Request.name` that deletes the object instead of calling a method."""
+LIST: Final = "list"
+"""The value of `Request.name` that lists keys. It takes [after key, limit] and returns [keys, has more]."""
+TASKS: Final = "tasks"
+"""The value of `Request.kind` for tasks. `name` is "list" with a query as the arguments, or "retry" or "cancel"."""
+
+
+class Request(msgspec.Struct, frozen=True, array_like=True):
+    """A simulated client's request to call an object's method or, if `key` is empty, to run a transaction.
+
+    `request` is the request ID, `again` marks a retry after an unknown outcome, `token` is the session token, and
+    `kind` is the object type.
+    """
+
+    name: str
+    arguments: bytes
+    key: str = ""
+    request: str = ""
+    again: bool = False
+    level: str = ""
+    """The consistency level. Only reads set it."""
+    max_age_ms: int = 0
+    token: SessionToken = NO_TOKEN
+    kind: str = "cell"
+
+
+class Reply(msgspec.Struct, frozen=True, array_like=True):
+    """The reply to a simulated client's object call: a result or problem, with session token, age and revision."""
+
+    result: bytes
+    problem: Problem | None
+    token: SessionToken
+    age_ms: int | None
+    revision: int
+
+
+class FramedServer:
+    """A server that decodes framed requests from simulated clients and passes them to `ObjectsRouter`."""
+
+    def __init__(self, frontend: ObjectsRouter, config: FrontendConfig) -> None:
+        self.frontend: Final = frontend
+        self._config: Final = config
+        self._server: asyncio.Server | None = None
+
+    async def start(self) -> None:
+        loop = asyncio.get_running_loop()
+        config = self._config
+        self._server = await loop.create_server(
+            lambda: _Connection(self), config.host, config.port, start_serving=False
+        )
+
+    async def open(self) -> None:
+        assert self._server is not None
+        await self._server.start_serving()
+
+    async def stop(self) -> None:
+        if self._server is not None:
+            self._server.close()
+
+    async def handle_request(self, body: bytes) -> bytes:
+        """Execute an encoded `Request` and return the encoded `Reply`."""
+        request = msgspec.msgpack.decode(body, type=Request)
+        if request.kind == TASKS:
+            result = await self._handle_task_request(request)
+        elif request.name == LIST:
+            after_key, limit = msgspec.json.decode(request.arguments, type=tuple[str, int])
+            options = ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
+            page = await self.frontend.list(request.kind, after_key, limit, options, DEADLINE_S)
+            result = msgspec.structs.replace(page.result, value=msgspec.json.encode((page.keys, page.has_more)))
+        elif not request.key:
+            result = await self.frontend.run(
+                request.name,
+                request.arguments,
+                request_id=request.request,
+                is_retry=request.again,
+                timeout_s=DEADLINE_S,
+            )
+        elif request.name == DELETE:
+            target = ObjectName(request.kind, request.key)
+            result = await self.frontend.delete(
+                target, request_id=request.request, is_retry=request.again, timeout_s=DEADLINE_S
+            )
+        else:
+            read_options = (
+                ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
+                if request.level
+                else None
+            )
+            result = await self.frontend.call(
+                ObjectName(request.kind, request.key),
+                request.name,
+                request.arguments,
+                request_id=request.request,
+                is_retry=request.again,
+                read_options=read_options,
+                timeout_s=DEADLINE_S,
+            )
+        reply = Reply(result.value, result.problem, result.token, result.age_ms, result.revision)
+        return msgspec.msgpack.encode(reply)
+
+    async def _handle_task_request(self, request: Request) -> RequestResult:
+        if request.name != LIST:
+            action: Literal["retry", "cancel"] = "retry" if request.name == "retry" else "cancel"
+            return RequestResult(problem=await self.frontend.change_task(action, request.key, DEADLINE_S))
+        page = await self.frontend.list_tasks(msgspec.json.decode(request.arguments), DEADLINE_S)
+        return RequestResult(problem=page) if isinstance(page, Problem) else RequestResult(msgspec.json.encode(page))
+
+
+class _Connection(asyncio.Protocol):
+    """The server side of a simulated objects client's connection, which handles each request in its own task."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, server: FramedServer) -> None:
+        self._server = server
+        self._frames = FrameDecoder(min_frame_bytes=REQUEST_HEADER.size)
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for body in self._frames.frames(data):
+                (request_id,) = REQUEST_HEADER.unpack_from(body)
+                task = asyncio.get_running_loop().create_task(self._respond(request_id, body[REQUEST_HEADER.size :]))
+                self._tasks[task] = None
+                task.add_done_callback(self._tasks.pop)
+        except FrameError:
+            self.transport.abort()
+
+    async def _respond(self, request_id: int, body: bytes) -> None:
+        reply = await self._server.handle_request(body)
+        self.transport.write(encode_reply(request_id, ReplyStatus.DONE, reply))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        for task in [*self._tasks]:
+            task.cancel()

@@ -1,0 +1,87 @@
+"""An objects store that checks, during a simulation, that replicas agree and that revision and time never decrease."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.lab.simulation.invariants.shards import ShardInvariants
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker, checksum_of
+from quorate.lab.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
+from quorate.services.api import SnapshotChunks, SnapshotLoader
+from quorate.services.common.shard_map import ShardId
+from quorate.services.common.table import Table
+from quorate.services.objects.store.snapshot import SnapshotHeader
+from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
+from quorate.services.objects.store.two_phase import Decisions
+
+ROWS_PER_CHUNK: Final = 4
+"""Simulated stores are small. Small chunks make a snapshot take many steps, so that commits can interleave with it."""
+MOVE_SIZE_DIVISOR: Final = 16
+"""Likewise, small parts make a slot move take several commands, and a reshard many moves."""
+
+
+class ObservedStore(Store):
+    """An objects store for simulations that checks invariants and reports results and state to compare replicas."""
+
+    def __init__(self, checker: StateHashChecker, node: NodeId, shard: ShardId) -> None:
+        super().__init__(shard)
+        self.shard_invariants: ShardInvariants | None = None
+        """Set in a run with several shards."""
+        self.move_size_divisor = MOVE_SIZE_DIVISOR
+        self.applied_count = 0
+        """The number of commands applied so far."""
+        self._checker = checker.for_shard(shard)
+        self._node = node
+
+    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[ApplyResult]:
+        before = self.revision, self.log_time_ms
+        results = super().apply(commands, time_ms)
+        self.applied_count += len(commands)
+        self._checker.check_batch(self._node, self.applied_count, checksum_of(commands, time_ms, results))
+        self._check_order(before)
+        if self.shard_invariants is not None:
+            self.shard_invariants.on_applied(self._node, self, self.applied_count, commands, results)
+        return results
+
+    def _check_order(self, before: tuple[int, int]) -> None:
+        after = self.revision, self.log_time_ms
+        if after[0] < before[0] or after[1] < before[1]:
+            text = f"node {self._node}: (revision, log time) went backwards from {before} to {after}"
+            self._checker.report_violation("revision order", text)
+
+    def checksum(self, part: bytes) -> int:
+        checksum = super().checksum(part)
+        self._checker.check_partial_checksum(self._node, self.applied_count, part, checksum)
+        return checksum
+
+    def snapshot(self) -> SnapshotChunks:  # type: ignore[override]
+        self.check_state()
+        for table in self._tables():
+            table.chunk_rows = ROWS_PER_CHUNK
+        return CountedChunks(COMMAND_COUNT.pack(self.applied_count), super().snapshot())
+
+    def restore(self) -> SnapshotLoader:  # type: ignore[override]
+        return CountedLoader(super().restore(), self._on_restored)
+
+    def _install(
+        self, index: TaskIndex, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
+    ) -> None:
+        before = self.revision, self.log_time_ms
+        super()._install(index, decisions, header, tables)
+        self._check_order(before)
+
+    def _on_restored(self, applied_count: int) -> None:
+        self.applied_count = applied_count
+        self.check_state()
+
+    def check_state(self) -> None:
+        """Compare the whole state with the other replicas'."""
+        rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
+        due = [self.due_tasks(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
+        expired_ranges = None if self.evicted is None else self.evicted.ranges
+        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, expired_ranges, self.opaque_bytes)
+        slots = self.ownership.version, self.ownership.ranges()
+        self._checker.check_state(self._node, self.applied_count, checksum_of(state, slots))

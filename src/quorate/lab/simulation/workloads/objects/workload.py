@@ -1,0 +1,61 @@
+"""Runs the objects service in simulator campaigns, with observed stores, simulated workers and required coverage."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache, partial
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.lab.simulation.harness.framed_wire import describe
+from quorate.lab.simulation.harness.workload import Scenario, SimulatedService, Workload
+from quorate.lab.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.workloads.objects.client import WorkloadClient, check_final_state, run_client
+from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS
+from quorate.lab.simulation.workloads.objects.frontend import FramedServer
+from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
+from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
+from quorate.objects.model.loader import UserCode
+from quorate.services.objects.service import make_service
+from quorate.services.sharded import ShardedService
+
+PROCESS_BEHAVIOR: Final = ProcessBehavior(max_step_s=0.002, restart_probability=0.002)
+
+
+@cache
+def _load_code() -> UserCode:
+    return UserCode(DEFINITIONS)
+
+
+def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
+    """Return the objects frontend and store, with the production worker in simulated processes."""
+    service = make_service(lambda: simulated_worker(_load_code(), PROCESS_BEHAVIOR), FramedServer)
+    return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
+
+
+def _create_scenario(workload: Workload) -> Scenario:
+    plan = workload.plan
+    client_type = ShardedClient if plan.shards > 1 else WorkloadClient
+    client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
+    return Scenario(client, partial(check_final_state, client_type.cells))
+
+
+OBJECTS: Final = SimulatedService(
+    "objects",
+    _make_observed_objects,
+    describe,
+    _create_scenario,
+    required_coverage=(
+        *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
+        *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
+        *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
+        *("dead letters retried", "tasks cancelled"),
+    ),
+    sharded_coverage=(
+        *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
+        *("cross-shard commits", "lock conflicts", "shards dropped", "listings", "responses discarded", "opaque ids"),
+        "late commits",
+    ),
+)

@@ -1,0 +1,76 @@
+"""Registry of the services that the simulator can test, each paired with its client workload."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from quorate.lab.simulation.harness.workload import SimulatedService
+from quorate.lab.simulation.tracing.labels import describe_http2, describe_zookeeper
+from quorate.lab.simulation.workloads.consul.workload import CONSUL
+from quorate.lab.simulation.workloads.etcd.observed_store import make_observed_etcd
+from quorate.lab.simulation.workloads.etcd.workload import EtcdClients
+from quorate.lab.simulation.workloads.eventual.workload import EVENTUAL
+from quorate.lab.simulation.workloads.objects.workload import OBJECTS
+from quorate.lab.simulation.workloads.recipes import workload as recipes
+from quorate.lab.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
+from quorate.lab.simulation.workloads.zookeeper.workload import ZooKeeperClients
+
+_ZOOKEEPER = SimulatedService(
+    "zookeeper",
+    lambda node, checker: make_observed_zookeeper(checker, node),
+    describe_zookeeper,
+    lambda workload: ZooKeeperClients(workload).scenario(),
+    clients_can_restart=False,
+    supports_write_burst=True,
+    required_coverage=(
+        *("sessions opened", "sessions expired", "sessions moved", "sessions abandoned", "watches fired"),
+        *("locks acquired", "fenced uses rejected", "ephemerals deleted with their session", "containers reaped"),
+        *("ephemeral paths reused", "unknown outcomes", "large multis", "large sessions ended"),
+        *("reads denied by ACL", "writes denied by ACL", "bulk multis denied by ACL", "auth ACLs expanded", "set ACL"),
+        *("sessions authenticated again", "credentials added behind requests", "persistent watch events"),
+        *("persistent watches restored", "TTL nodes renewed", "TTL nodes expired", "writes denied by quota"),
+        "read-only sessions",
+    ),
+)
+_ETCD = SimulatedService(
+    "etcd",
+    lambda node, checker: make_observed_etcd(checker, node),
+    lambda data, from_client: describe_http2(data),
+    lambda workload: EtcdClients(workload).scenario(),
+    clients_can_restart=False,
+    supports_write_burst=True,
+    required_coverage=(
+        *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
+        *("Range rejected: COMPACTED", "Range rejected: FUTURE_REVISION", "Put rejected: KEY_NOT_FOUND"),
+        *("Put rejected: LEASE_NOT_FOUND", "unknown outcomes", "client switched member"),
+        *("watches created", "watches resumed", "watches cancelled", "watches compacted", "watch events"),
+        *(
+            "progress notifications",
+            "LeaseGrant",
+            "LeaseTimeToLive",
+            "LeaseLeases",
+            "leases kept alive",
+            "leases revoked",
+        ),
+        *("leases abandoned", "leased keys deleted", "keep-alives for ended leases", "locks acquired"),
+        *("fenced writes accepted", "fenced writes rejected", "fenced uses rejected"),
+        *("values compared by order", "empty values compared", "missing keys compared", "invalid requests rejected"),
+        *("bulk key deletions", "locks acquired through the Lock RPC", "snapshots read", "hashes compared"),
+    ),
+)
+_RECIPES = SimulatedService(
+    _ETCD.name, _ETCD.create, _ETCD.describe, recipes.create_scenario, required_coverage=recipes.REQUIRED_COVERAGE
+)
+
+SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
+    {
+        "zookeeper": _ZOOKEEPER,
+        "etcd": _ETCD,
+        "recipes": _RECIPES,
+        "objects": OBJECTS,
+        "eventual": EVENTUAL,
+        "consul": CONSUL,
+    }
+)
+"""Has an entry for every service that a node can host, and one for each additional workload."""

@@ -1,0 +1,217 @@
+"""The HTTP routes of eventually consistent classes, to which `HttpListener` passes requests that it has authorized.
+
+`quorate-consistency` applies to GET, POST and DELETE, and a successful response names the level that was achieved:
+
+    one, eventual     any one replica responds, and the request's `quorate-token` is not enforced
+    session           one replica responds, after it has merged everything that the token names; this is the default
+                      if the token has an eventual part, and otherwise the default is `one`
+    quorum, all       that many replicas respond, and the token is enforced too
+
+Replicas accept writes independently, so they cannot deduplicate retries. A write with an `idempotency-key` is therefore
+rejected, unless `quorate-attempt: 1` marks it as a first attempt. A client that wrongly relies on deduplication then
+gets an error instead of a second increment.
+
+In a sharded service, a response for one object names a node with a replica, which is this node if it has one:
+
+    quorate-shard: 5; replica=2; map=17
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from http import HTTPStatus
+from types import MappingProxyType
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from quorate.net.http1.messages import DeferredResponse, Response
+from quorate.objects.protocol.causal_token import ClientToken, contexts_of_slot, merge_contexts
+from quorate.objects.protocol.messages import NO_DEDUPLICATION, Call, ObjectName, Problem
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
+from quorate.services.objects.execution.result import await_result
+from quorate.services.objects.http.common import (
+    LIST_READ_BATCH_SIZE,
+    MAX_CONCURRENT_LISTS,
+    READ_FIELDS,
+    CallOptions,
+    ListQuery,
+    RequestError,
+    encoding_failure_response,
+    problem_response,
+    step_timeout_s,
+)
+from quorate.services.objects.routing.locator import ShardLocator
+
+REPLICAS_BY_LEVEL: Final[Mapping[str, Replicas]] = MappingProxyType(
+    {"one": Replicas.ONE, "session": Replicas.ONE, "quorum": Replicas.QUORUM, "all": Replicas.ALL}
+)
+
+
+class EventualExecutor(Protocol):
+    """The operations on eventually consistent objects that the HTTP API and the console's data browser need."""
+
+    def submit_call(
+        self, target: ObjectName, call: Call, options: EventualOptions, on_result: Callable[[EventualResult], None], /
+    ) -> None: ...
+
+    def submit_delete(
+        self, target: ObjectName, options: EventualOptions, on_result: Callable[[EventualResult], None], /
+    ) -> None: ...
+
+    async def list(self, type_name: str, after_key: str, limit: int, options: EventualOptions, /) -> EventualPage: ...
+
+
+class EventualHost(Protocol):
+    """The parts of `ObjectsRouter` that `EventualRoutes` uses."""
+
+    @property
+    def eventual(self) -> EventualExecutor: ...
+
+    @property
+    def locator(self) -> ShardLocator: ...
+
+
+class EventualRoutes:
+    """Translates HTTP requests for eventually consistent objects. Its methods raise `RequestError` for a bad header."""
+
+    def __init__(self, host: EventualHost) -> None:
+        self._host = host
+        self._locator = host.locator
+        self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in REPLICAS_BY_LEVEL}
+        self._last_token: tuple[ClientToken | None, object, str] = None, None, ""
+        """The inputs and the text of the last response's token, which the calls of one batch usually share."""
+
+    def call(self, target: ObjectName, call: Call, options: CallOptions) -> DeferredResponse:
+        """Call a method, or read the object's fields."""
+        if options.is_retry and call.method:
+            raise _no_deduplication(target.type_name)
+        pending, guarantees, on_result = self._prepare(target, options)
+        self._host.eventual.submit_call(target, call, guarantees, on_result)
+        return pending
+
+    def delete(self, target: ObjectName, options: CallOptions) -> DeferredResponse:
+        if options.is_retry:  # A second deletion would also remove the writes that followed the first.
+            raise _no_deduplication(target.type_name)
+        pending, guarantees, on_result = self._prepare(target, options)
+        self._host.eventual.submit_delete(target, guarantees, on_result)
+        return pending
+
+    def list(self, query: ListQuery, options: CallOptions) -> Awaitable[Response]:
+        return self._list(query, _parse_level(query.type_name, options), options)
+
+    def _prepare(
+        self, target: ObjectName, options: CallOptions
+    ) -> tuple[DeferredResponse, EventualOptions, Callable[[EventualResult], None]]:
+        """Return a pending response, the guarantees to request, and the callback that completes the response."""
+        level = _parse_level(target.type_name, options)
+        required = () if level == "one" else contexts_of_slot(options.token.contexts, key_slot(target.key))
+        pending = DeferredResponse()
+        on_result = partial(self._complete_response, pending, target.key, level, options.token)
+        return pending, EventualOptions(REPLICAS_BY_LEVEL[level], required, options.timeout_s), on_result
+
+    def _complete_response(
+        self, pending: DeferredResponse, key: str, level: str, token: ClientToken, result: EventualResult
+    ) -> None:
+        """Complete a pending response. This never raises, because the caller has other work to finish."""
+        try:
+            response = self._to_response(result, level, token)
+            if self._locator.is_sharded:
+                shard = self._locator.owner(key_slot(key))
+                node = self._locator.nearest_replica(shard)
+                replica = "" if node is None else f"; replica={node}"
+                header = "quorate-shard", f"{shard}{replica}; map={self._locator.map.version}"
+                response = replace(response, headers=(*response.headers, header))
+        except Exception as error:
+            response = encoding_failure_response(result, error)
+        pending.resolve(response)
+
+    def _to_response(self, result: EventualResult, level: str, token: ClientToken) -> Response:
+        """Return the response for a result, with a token that includes that of the request."""
+        problem = result.problem
+        if problem is not None and problem.code == "session_lost":
+            # This token starts a new session, so a client that sends its last token gets the error only once.
+            return replace(problem_response(problem), headers=(("quorate-token", str(token.strong)),))
+        if problem is not None:
+            return problem_response(problem, _extend_token(token, result))
+        if token is not self._last_token[0] or result.observed is not self._last_token[1]:
+            self._last_token = token, result.observed, str(_extend_token(token, result))
+        headers: tuple[tuple[str, str], ...] = (("quorate-token", self._last_token[2]), ("quorate-consistency", level))
+        if result.revision:
+            headers += (("etag", f'"{result.revision}"'),)
+        return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
+
+    async def _list(self, query: ListQuery, level: str, options: CallOptions) -> Response:
+        deadline_s = asyncio.get_running_loop().time() + options.timeout_s
+        guarantees = EventualOptions(REPLICAS_BY_LEVEL[level], () if level == "one" else options.token.contexts)
+        try:
+            async with asyncio.timeout_at(deadline_s), self._list_semaphores[level]:
+                result = await self._build_page(query, guarantees, deadline_s)
+        except TimeoutError:
+            result = EventualResult(problem=Problem("unavailable", "Unavailable", "not executed: the list timed out"))
+        return self._to_response(result, level, options.token)
+
+    async def _build_page(self, query: ListQuery, guarantees: EventualOptions, deadline_s: float) -> EventualResult:
+        executor = self._host.eventual
+        guarantees = replace(guarantees, timeout_s=step_timeout_s(deadline_s))
+        page = await executor.list(query.type_name, query.after, query.limit, guarantees)
+        if page.problem is not None:
+            return EventualResult(problem=page.problem)
+
+        def read(key: str) -> Awaitable[EventualResult]:
+            required = contexts_of_slot(guarantees.required, key_slot(key))
+            options = EventualOptions(guarantees.replicas, required, step_timeout_s(deadline_s))
+            return await_result(partial(executor.submit_call, ObjectName(query.type_name, key), READ_FIELDS, options))
+
+        states: list[EventualResult] = []
+        observed = page.observed
+        while len(states) < len(page.keys):
+            results = await asyncio.gather(*map(read, page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]))
+            for state in results:
+                if state.problem is not None:
+                    return state  # fail instead of returning an incomplete list
+            observed = merge_contexts([*observed, *[part for state in results for part in state.observed]])
+            states += results
+        return EventualResult(query.encode_page(page.keys, states, page.has_more), observed=observed)
+
+
+def reject_replica_count(name: str, level: str) -> None:
+    """Raise `RequestError` if a request for a strongly consistent class or a transaction asks for a replica count."""
+    if level in ("one", "quorum", "all"):
+        raise RequestError(
+            "invalid",
+            f"quorate-consistency: {level}: applies only to eventually consistent classes, and {name} is strongly "
+            "consistent: its writes always reach a quorum, and its reads can be strong, bounded, session or eventual",
+        )
+
+
+def _parse_level(type_name: str, options: CallOptions) -> str:
+    """Return the key of `REPLICAS_BY_LEVEL` that a request asks for."""
+    level = options.consistency
+    if level is None:
+        return "session" if options.token.contexts else "one"
+    if level in REPLICAS_BY_LEVEL:
+        return level
+    if level == "eventual":
+        return "one"
+    raise RequestError(
+        "invalid",
+        f"quorate-consistency: {level[:80]}: {type_name} is eventually consistent, so use one, quorum, all or session; "
+        "a quorum read sees the earlier quorum writes",
+    )
+
+
+def _no_deduplication(type_name: str) -> RequestError:
+    return RequestError(
+        "invalid",
+        f"idempotency-key: {type_name} is eventually consistent, so a retry cannot be recognized and would run twice; "
+        "omit the header, and do not resend a write whose outcome is unknown",
+        NO_DEDUPLICATION,
+    )
+
+
+def _extend_token(token: ClientToken, result: EventualResult) -> ClientToken:
+    return ClientToken(token.strong, merge_contexts([*token.contexts, *result.observed]))

@@ -1,0 +1,656 @@
+"""The HTTP API of the objects service, with JSON requests and responses and RFC 9457 errors.
+
+    POST   /stock/apples/take     call a method, with named arguments in a JSON object
+    POST   /place_order           run a transaction
+    GET    /stock/apples          read an object's fields
+    GET    /stock                 list the objects of a class: ?after=KEY&limit=100
+    DELETE /stock/apples          delete an object
+    GET    /openapi.json          the OpenAPI description
+    GET    /-/tasks               list, retry and cancel tasks (see `http_tasks`)
+    GET    /-/nodes               the URLs of all nodes
+    GET    /-/shards              the slot map and the known leaders, for clients that route directly
+    GET    /                      an interactive page for trying the API
+
+A POST must have `content-type: application/json`. The other request headers are optional:
+
+    idempotency-key: 1766348326123-5f0c2e9ab1     the same for each retry; timestamped, or opaque such as a UUID
+    quorate-consistency: bounded; max-age=0.5     for a GET: strong, bounded, session or eventual
+    quorate-token: 17                             the session token from the client's last response
+    quorate-timeout: 2.5                          the timeout in seconds
+    quorate-require-leader: true                  fail immediately, instead of waiting, if the shard has no leader
+    authorization: Bearer TOKEN                   required if `objects.token_file` is set
+
+A successful response includes `quorate-token`, and `quorate-consistency` with the level that was achieved and the
+maximum staleness in seconds. The `etag` of an object is its revision. The token includes that of the request, so a
+client can simply send the last one that it has received. Eventually consistent classes use the same routes, with the
+consistency levels and retry rules of `http_eventual`.
+
+In a sharded service, a response for one object or transaction also says where to send the next such request:
+
+    quorate-shard: 5; leader=2; map=17            the shard, its leader if that is known, and the slot map's version
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import lru_cache, partial
+from http import HTTPStatus
+from typing import Final, Protocol
+from urllib.parse import unquote
+
+from msgspec.structs import replace
+
+from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
+from quorate.consensus.api.replica import NodeId
+from quorate.net.http1.messages import (
+    HEALTH_CHECK_HEADER,
+    HEALTH_CHECK_REJECTED_MESSAGE,
+    DeferredResponse,
+    HandlerResult,
+    Request,
+    Response,
+    json_response,
+)
+from quorate.net.http1.rebinding import foreign_host
+from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
+from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
+from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.objects.protocol.slots import key_slot, primary_slot
+from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.execution.result import (
+    KeyPage,
+    ObjectReadOptions,
+    RequestResult,
+    await_result,
+    no_quorum_reason,
+    shard_failure,
+    unavailable,
+)
+from quorate.services.objects.http.audit import with_audit_log
+from quorate.services.objects.http.common import (
+    DEFAULT_TIMEOUT_S,
+    LIST_READ_BATCH_SIZE,
+    MAX_CONCURRENT_LISTS,
+    READ_FIELDS,
+    CallOptions,
+    ListQuery,
+    RequestError,
+    encoding_failure_response,
+    parse_request_id,
+    parse_seconds,
+    problem_response,
+    step_timeout_s,
+)
+from quorate.services.objects.http.cors import CorsPolicy, is_preflight
+from quorate.services.objects.http.eventual import EventualHost, EventualRoutes, reject_replica_count
+from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
+from quorate.services.objects.routing.listing import weakest_consistency
+from quorate.services.objects.tasks.task_manager import TaskManager
+from quorate.services.web import load_page
+
+KEEP_ALIVE_S: Final = 75.0
+DRAIN_TIMEOUT_S: Final = 1.0
+"""How long in-flight requests may take to finish when the node stops."""
+
+
+class RequestExecutor(EventualHost, Protocol):
+    """The operations on replicated objects that the HTTP listener needs from `ObjectsRouter`."""
+
+    @property
+    def settings(self) -> ObjectsConfig: ...
+
+    @property
+    def catalogue(self) -> Catalogue | None:
+        """The classes and transactions of the user's code, or None until the code is loaded."""
+        ...
+
+    @property
+    def task_manager(self) -> TaskManager: ...
+
+    def awaited_shards(self) -> Collection[ShardId]: ...
+
+    def submit_call(
+        self,
+        target: ObjectName,
+        call: Call,
+        on_result: Callable[[RequestResult], None],
+        *,
+        is_retry: bool = False,
+        read_options: ObjectReadOptions | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> None: ...
+
+    async def run(
+        self,
+        transaction: str,
+        arguments: bytes,
+        *,
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
+    ) -> RequestResult: ...
+
+    async def list(
+        self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions, timeout_s: float
+    ) -> KeyPage: ...
+
+    async def delete(
+        self,
+        target: ObjectName,
+        *,
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
+    ) -> RequestResult: ...
+
+
+class HttpListener:
+    """An HTTP server that authenticates requests for objects, and translates them into frontend operations."""
+
+    def __init__(
+        self, executor: RequestExecutor, config: FrontendConfig, authenticate: Callable[[str], str | None] | None = None
+    ) -> None:
+        """`authenticate` returns a bearer token's name, which may be empty, or None if the token is unknown.
+
+        Without it, no token is needed.
+        """
+        self._executor = executor
+        self._locator = executor.locator
+        self._eventual = EventualRoutes(executor)
+        self._tasks = TaskRoutes(executor.task_manager)
+        self._authenticate = authenticate
+        self._config = config
+        self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
+        options = HttpOptions(
+            config.limits.max_connections,
+            config.limits.max_request_bytes,
+            KEEP_ALIVE_S,
+            response_timeout_s=None,
+            connections=config.connections,
+            response_headers=None if self._cors is None else self._cors.response_headers,
+        )
+        self._server = HttpServer(
+            with_audit_log(self._handle_request, config.audit, self._principal_of),
+            options,
+            config.scheduler,
+            config.memory,
+        )
+        config.connections.count_connections = lambda: len(self._server.connections)
+        self._pages = load_page("objects")
+        """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
+        self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
+        self._last_options: CallOptions | None = None
+        """The options of the previous POST, reused because the next usually has the same headers (see
+        `SimpleRequestParser`).
+        """
+
+    async def start(self) -> None:
+        """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
+        config = self._config
+        await self._server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
+
+    async def open(self) -> None:
+        await self._server.listener.start_serving()
+
+    async def stop(self) -> None:
+        await self._server.stop(DRAIN_TIMEOUT_S)
+
+    @property
+    def port(self) -> int:
+        return self._server.listener.port
+
+    def _node_urls(self) -> dict[NodeId, str]:
+        """Return the client URLs of the members that have published an address, or this node's URL if none has."""
+        config = self._config
+        members = () if config.cluster is None else config.cluster.members()
+        # Skip addresses with port 0. A node that was configured with it learns its port only when it binds.
+        addresses = {
+            member.node: member.client_address
+            for member in members
+            if member.client_address and not member.client_address.endswith(":0")
+        }
+        if not addresses:
+            host = f"[{config.host}]" if ":" in config.host else config.host
+            addresses = {self._locator.node_id: f"{host}:{self.port}"}
+        scheme = "http" if config.credentials is None else "https"
+        return {node: f"{scheme}://{address}" for node, address in addresses.items()}
+
+    def _describe_shards(self) -> Response:
+        shard_map = self._locator.map
+        leaders = {shard: self._locator.find_leader(shard) for shard in shard_map.groups}
+        return json_response(
+            {
+                "cluster": self._config.cluster_id,
+                "version": shard_map.version,
+                "slots": [[slots.start, slots.end, slots.shard] for slots in shard_map.ranges],
+                "leaders": {str(shard): node for shard, node in leaders.items() if node is not None},
+                "nodes": {str(node): url for node, url in self._node_urls().items()},
+            }
+        )
+
+    def _handle_request(self, request: Request) -> HandlerResult:
+        try:
+            if request.principal.is_observer:
+                raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
+            if request.method == "POST" and not request.path.startswith(TASKS_PATH):
+                options = self._last_options
+                if options is None or request.headers is not options.headers or self._authenticate is not None:
+                    self._check_headers(request)
+                    options = self._last_options = CallOptions(request)
+                return self._reject_if_leaderless(request) or self._post(request, options)
+            if self._cors is not None and is_preflight(request):
+                return self._cors.preflight_response(request)
+            self._check_headers(request)
+            if rejection := self._reject_if_leaderless(request):
+                return rejection
+            if request.path.startswith(TASKS_PATH):
+                return self._tasks.handle(request, _split_path(request.path), self._require_catalogue())
+            if request.method in ("GET", "HEAD"):
+                return self._get(request)
+            if request.method == "DELETE":
+                return self._delete(request)
+            raise RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
+        except RequestError as error:
+            if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
+                call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
+                audit.record_denial("objects", request.principal, origin, call, "unauthorized")
+            if error.problem.code in ("not_found", "unsupported", "method_not_allowed"):
+                return _route_error(request, error.problem, self._executor.catalogue)
+            return problem_response(error.problem)
+
+    def _token_owner(self, request: Request) -> str | None:
+        """Return the owner of the request's bearer token, or None if it has no valid token."""
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        return (
+            self._authenticate(token.strip()) if self._authenticate is not None and scheme.lower() == "bearer" else None
+        )
+
+    def _principal_of(self, request: Request) -> Principal:
+        """Return the owner of the bearer token if it has a name, and otherwise the owner of the certificate.
+
+        Connections share parsed headers, so the result must not be cached with them.
+        """
+        owner = None if self._authenticate is None else self._token_owner(request)
+        principal = request.principal
+        if owner is not None and (owner or not principal.name):
+            return Principal(owner, AuthMethod.TOKEN)
+        holder = principal.identity
+        if holder is not None and (holder.cluster != self._config.cluster_name or holder.kind == "node"):
+            # Methods authorize by name. Neither another cluster's "ann" nor node 1 may pass for a user of that name.
+            return Principal(holder.uri, principal.auth_method, holder)
+        return principal
+
+    def _check_headers(self, request: Request) -> None:
+        """Raise `RequestError` unless the host, bearer token and content type are acceptable.
+
+        The host and content type checks prevent another site from using a visitor's browser to change objects.
+        """
+        if (name := foreign_host(self._config.host, request)) is not None:
+            raise RequestError(
+                "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
+            )
+        if HEALTH_CHECK_HEADER in request.headers and request.path not in self._pages:
+            raise RequestError("unauthorized", HEALTH_CHECK_REJECTED_MESSAGE)
+        if self._authenticate is not None and self._token_owner(request) is None and request.path not in self._pages:
+            raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
+        content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+        if request.method == "POST" and content_type != "application/json":
+            raise RequestError("unsupported", "the content type must be JSON: -H 'content-type: application/json'")
+
+    def _reject_if_leaderless(self, request: Request) -> Response | None:
+        """Return a 503 response if the caller would rather try another node than wait here for a leader."""
+        if request.headers.get("quorate-require-leader") != "true":
+            return None
+        if not self._locator.is_sharded:
+            is_leaderless = self._locator.known_leader(FIRST_SHARD) is None
+            if is_leaderless and not self._is_eventual(request):
+                return _to_response(unavailable("this node has no leader"))
+            return None
+        for shard in self._shards_of(request):
+            if self._locator.is_leaderless(shard) and not self._is_eventual(request):
+                return _to_response(shard_failure(shard, no_quorum_reason(shard)))
+        return None
+
+    def _is_eventual(self, request: Request) -> bool:
+        """Return whether a request is for an eventually consistent class, which needs no leader."""
+        catalogue, parts = self._executor.catalogue, _split_path(request.path)
+        return catalogue is not None and bool(parts) and parts[0] in catalogue.eventual
+
+    def _shards_of(self, request: Request) -> Iterable[ShardId]:
+        """Return the shards that a request is known to need."""
+        if request.path == "/-/nodes":
+            # A client probes this path if its request is overdue, to learn whether another node would do better.
+            awaited = self._executor.awaited_shards()
+            return awaited if all(self._locator.is_leaderless(shard) for shard in awaited) else ()
+        if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
+            return ()
+        parts = _split_path(request.path)
+        if len(parts) == 1 and request.method != "POST":
+            return {slots.shard: None for slots in self._locator.map.ranges}
+        slot = self._slot_of(request, parts)
+        return () if slot is None else (self._locator.owner(slot),)
+
+    def _slot_of(self, request: Request, parts: list[str]) -> int | None:
+        """Return the slot of a request for an object or transaction.
+
+        Return None if the service is not sharded, or if the slot depends on an id that has not been generated yet.
+        """
+        if not self._locator.is_sharded:
+            return None
+        if len(parts) > 1:
+            return key_slot(parts[1])
+        request_id = parse_request_id(request)
+        slot = primary_slot(request.body, request_id)
+        return slot if request_id or slot != key_slot("") else None
+
+    def _extend_token(self, token: SessionToken, observed: SessionToken) -> SessionToken:
+        """Return the session token for a response, given that of the request and the state that it has observed."""
+        shard_map = self._locator.map
+        return observed.merge(token.without_dropped(shard_map.version, shard_map.groups))
+
+    def _respond(self, result: RequestResult, token: ClientToken, slot: int | None) -> Response:
+        """Return the response for a result, given the request's session token and its `_slot_of`."""
+        if token is not NO_CLIENT_TOKEN:
+            result = replace(result, token=self._extend_token(token.strong, result.token))
+        response = _to_response(result, token.contexts)
+        if slot is None:
+            return response
+        shard = self._locator.owner(slot)
+        node = self._locator.find_leader(shard)
+        leader = "" if node is None else f"; leader={node}"
+        header = "quorate-shard", f"{shard}{leader}; map={self._locator.map.version}"
+        return replace(response, headers=(*response.headers, header))
+
+    def _complete_response(
+        self, pending: DeferredResponse, token: ClientToken, slot: int | None, result: RequestResult
+    ) -> None:
+        """Complete a pending response.
+
+        An encoding error becomes a 500 response, because the caller has other work to finish.
+        """
+        try:
+            response = self._respond(result, token, slot)
+        except Exception as error:
+            response = encoding_failure_response(result, error)
+        pending.resolve(response)
+
+    async def _await_response(
+        self, pending: Awaitable[RequestResult], token: ClientToken, slot: int | None
+    ) -> Response:
+        try:
+            result = await pending
+        except ValueError as error:
+            return _invalid_id_response(error)
+        return self._respond(result, token, slot)
+
+    # --- requests ----------------------------------------------------------------------------
+
+    def _get(self, request: Request) -> HandlerResult:
+        if page := self._pages.get(request.path):
+            return page
+        if request.path == "/openapi.json":
+            return Response(HTTPStatus.OK, "application/json", self._require_catalogue().openapi)
+        if request.path == "/-/nodes":
+            return json_response({"nodes": [*self._node_urls().values()]})
+        if request.path == "/-/shards":
+            return self._describe_shards()
+        parts = _split_path(request.path)
+        options = CallOptions(request)
+        if len(parts) == 2:
+            target = _parse_target(catalogue := self._require_catalogue(), parts)
+            _check_allowed(catalogue, target.type_name, "read")
+            if target.type_name in catalogue.eventual:
+                return self._eventual.call(target, READ_FIELDS, options)
+            read_options = _parse_read_options(target.type_name, options)
+            return self._submit_call(target, READ_FIELDS, False, read_options, options.timeout_s, options.token)
+        if len(parts) == 1:
+            _parse_target(catalogue := self._require_catalogue(), [*parts, "-"])
+            _check_allowed(catalogue, parts[0], "list")
+            query = ListQuery(parts[0], request.query)
+            if query.type_name in catalogue.eventual:
+                return self._eventual.list(query, options)
+            return self._list(query, _parse_read_options(query.type_name, options), options)
+        raise RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
+
+    def _post(self, request: Request, options: CallOptions) -> HandlerResult:
+        parts, caller = _split_path(request.path), self._principal_of(request).name
+        if len(parts) == 3 and parts[2]:
+            target = _parse_target(catalogue := self._require_catalogue(), parts)
+            if parts[2][0] == "_":
+                raise RequestError(
+                    "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
+                )
+            if parts[0] in catalogue.eventual:
+                return self._eventual.call(target, Call(parts[2], request.body or b"{}", "", "", caller), options)
+            if options.consistency is not None:
+                reject_replica_count(parts[0], options.consistency)
+            call = Call(parts[2], request.body or b"{}", options.request_id, "", caller)
+            return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
+        if len(parts) == 1:
+            if parts[0] not in (available := self._require_catalogue().transactions):
+                raise RequestError(
+                    "not_found", f"there is no transaction {parts[0]}; available: {_format_names(available)}"
+                )
+            if options.consistency is not None:
+                reject_replica_count(parts[0], options.consistency)
+            pending = self._executor.run(
+                parts[0],
+                request.body or b"{}",
+                request_id=options.request_id,
+                is_retry=options.is_retry,
+                timeout_s=options.timeout_s,
+                caller=caller,
+            )
+            return self._await_response(pending, options.token, self._slot_of(request, parts))
+        raise RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
+
+    def _submit_call(
+        self,
+        target: ObjectName,
+        call: Call,
+        is_retry: bool,
+        read_options: ObjectReadOptions | None,
+        timeout_s: float,
+        token: ClientToken,
+    ) -> DeferredResponse:
+        pending = DeferredResponse()
+        on_result = partial(
+            self._complete_response, pending, token, key_slot(target.key) if self._locator.is_sharded else None
+        )
+        try:
+            self._executor.submit_call(
+                target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
+            )
+        except ValueError as error:
+            pending.resolve(_invalid_id_response(error))
+        return pending
+
+    def _delete(self, request: Request) -> HandlerResult:
+        parts = _split_path(request.path)
+        if len(parts) != 2:
+            raise RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
+        target, options = _parse_target(catalogue := self._require_catalogue(), parts), CallOptions(request)
+        _check_allowed(catalogue, target.type_name, "delete")
+        if target.type_name in catalogue.eventual:
+            return self._eventual.delete(target, options)
+        if options.consistency is not None:
+            reject_replica_count(target.type_name, options.consistency)
+        pending = self._executor.delete(
+            target,
+            request_id=options.request_id,
+            is_retry=options.is_retry,
+            timeout_s=options.timeout_s,
+            caller=self._principal_of(request).name,
+        )
+        return self._await_response(pending, options.token, self._slot_of(request, parts))
+
+    async def _list(self, query: ListQuery, read_options: ObjectReadOptions, options: CallOptions) -> Response:
+        deadline_s = asyncio.get_running_loop().time() + options.timeout_s
+        try:
+            async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
+                return await self._build_page(query, read_options, options.token.contexts, deadline_s)
+        except TimeoutError:
+            return _to_response(unavailable("the request timed out"))
+
+    async def _build_page(
+        self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
+    ) -> Response:
+        page = await self._executor.list(
+            query.type_name, query.after, query.limit, read_options, step_timeout_s(deadline_s)
+        )
+        if page.result.problem is not None:
+            return _to_response(page.result, contexts)
+        token = self._extend_token(read_options.token, page.result.token)
+        if read_options.level is not ConsistencyLevel.EVENTUAL:
+            # Read states that are at least as recent as the list of keys.
+            read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
+        states: list[RequestResult] = []
+        while len(states) < len(page.keys):
+            batch = page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
+            read = partial(self._executor.submit_call, read_options=read_options, timeout_s=step_timeout_s(deadline_s))
+            results = await asyncio.gather(
+                *(await_result(partial(read, ObjectName(query.type_name, key), READ_FIELDS)) for key in batch)
+            )
+            for state in results:
+                if state.problem is not None and state.problem.code != "not_found":
+                    return _to_response(state, contexts)  # fail instead of returning an incomplete list
+            for state_token in dict.fromkeys([state.token for state in results]):
+                token = token.merge(state_token)
+            states += results
+        result = replace(page.result, token=token)
+        if read_options.level is ConsistencyLevel.EVENTUAL:
+            # The states may come from other replicas than the keys did.
+            result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
+        return _to_response(replace(result, value=query.encode_page(page.keys, states, page.has_more)), contexts)
+
+    def _require_catalogue(self) -> Catalogue:
+        """Return the catalogue, or raise `RequestError` if the code is not loaded."""
+        catalogue = self._executor.catalogue
+        if catalogue is None:
+            raise RequestError("unavailable", "this node has not loaded its classes yet; if this persists, see its log")
+        return catalogue
+
+
+def _route_error(request: Request, problem: Problem, catalogue: Catalogue | None) -> Response:
+    """Return 405 with an `allow` header if the path exists for other HTTP methods, and otherwise the problem."""
+    allowed = () if catalogue is None else _allowed_methods(catalogue, request.path.split("/")[1:])
+    if problem.code != "method_not_allowed" and (not allowed or request.method in allowed):
+        return problem_response(problem)
+    message = f"{request.method} {request.path} is not supported: use {' or '.join(allowed)}"
+    response = problem_response(Problem("method_not_allowed", problem.name, message) if allowed else problem)
+    return replace(response, headers=(("allow", ", ".join(allowed)),))
+
+
+def _allowed_methods(catalogue: Catalogue, parts: list[str]) -> tuple[str, ...]:
+    if not parts or not all(parts):
+        return ()
+    match parts:
+        case ["-", "tasks"]:
+            return ("GET", "HEAD")
+        case ["-", "tasks", _]:
+            return ("DELETE",)
+        case ["-", "tasks", _, "retry"]:
+            return ("POST",)
+    name = unquote(parts[0])
+    if (len(parts) == 1 and name in catalogue.transactions) or (len(parts) == 3 and name in catalogue.type_names):
+        return ("POST",)
+    if name not in catalogue.type_names or len(parts) > 3:
+        return ()
+    routes = {"list": ("GET", "HEAD")} if len(parts) == 1 else {"read": ("GET", "HEAD"), "delete": ("DELETE",)}
+    return tuple(method for route in routes if (name, route) not in catalogue.disabled for method in routes[route])
+
+
+def _check_allowed(catalogue: Catalogue, type_name: str, operation: str) -> None:
+    """Raise `RequestError` if the class disables this built-in operation."""
+    if (type_name, operation) in catalogue.disabled:
+        raise RequestError(
+            "forbidden", f"the class {type_name} does not allow callers to {operation} objects: use its methods"
+        )
+
+
+def _parse_target(catalogue: Catalogue, parts: list[str]) -> ObjectName:
+    """Return the object that the path segments name. Raises `RequestError` for an unknown class or invalid key."""
+    if parts[0] not in (available := catalogue.type_names):
+        if parts[0] in catalogue.transactions:
+            raise RequestError("not_found", f"{parts[0]} is a transaction: run it with POST /{parts[0]}")
+        raise RequestError("not_found", f"there is no class {parts[0]}; available: {_format_names(available)}")
+    if not parts[1]:
+        raise RequestError("not_found", f"an object of {parts[0]} needs a key: /{parts[0]}/KEY")
+    if len(parts[1]) > MAX_KEY_BYTES // 4 and (size_bytes := len(parts[1].encode())) > MAX_KEY_BYTES:
+        raise RequestError("invalid", f"an object's key can be at most {MAX_KEY_BYTES} bytes long, not {size_bytes}")
+    return ObjectName(parts[0], parts[1])
+
+
+def _format_names(available: tuple[str, ...]) -> str:
+    return ", ".join(available) or "none"
+
+
+def _split_path(path: str) -> list[str]:
+    """Split a path into percent-decoded segments. Raises `RequestError` if they are not valid UTF-8."""
+    parts = path.split("/")[1:]
+    try:
+        return [unquote(part, errors="strict") for part in parts] if "%" in path else parts
+    except UnicodeDecodeError as error:
+        raise RequestError("invalid", f"{path}: percent-encoded bytes must be valid UTF-8") from error
+
+
+def _parse_read_options(type_name: str, options: CallOptions) -> ObjectReadOptions:
+    """Return the options for reading a strongly consistent class. Raises `RequestError` if the level is invalid."""
+    text = "strong" if options.consistency is None else options.consistency
+    reject_replica_count(type_name, text)
+    level, max_age_ms = _parse_consistency(text)
+    return ObjectReadOptions(level, max_age_ms, options.token.strong)
+
+
+@lru_cache(maxsize=64)
+def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
+    """Return the level and the maximum staleness in milliseconds. Raises `RequestError` if the header is invalid."""
+    name, _, option = (part.strip() for part in text.partition(";"))
+    try:
+        level = ConsistencyLevel(name)
+    except ValueError:
+        available = ", ".join(level.value for level in ConsistencyLevel)
+        raise RequestError("invalid", f"quorate-consistency: {name}: must be one of {available}") from None
+    max_age_ms = 0
+    if level is ConsistencyLevel.BOUNDED:
+        if not option.startswith("max-age="):
+            raise RequestError(
+                "invalid", "quorate-consistency: bounded needs a maximum age, as in `bounded; max-age=0.5`"
+            )
+        max_age_ms = int(parse_seconds("max-age", option.removeprefix("max-age="), 1e6) * 1000)
+    return level, max_age_ms
+
+
+def _invalid_id_response(error: ValueError) -> Response:
+    return problem_response(Problem("invalid", "BadRequest", f"idempotency-key: {error}"))
+
+
+def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) -> Response:
+    """Return the response for a result. `contexts` is the eventual part of the request's token, which is passed on."""
+    if result.problem is not None:
+        return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else contexts))
+    headers = _response_headers(result.token, result.level, result.age_ms, result.revision)
+    if contexts:
+        headers = (("quorate-token", headers[0][1] + format_contexts(contexts)), *headers[1:])
+    return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
+
+
+@lru_cache(maxsize=64)
+def _response_headers(
+    token: SessionToken, level: ConsistencyLevel, age_ms: int | None, revision: int
+) -> tuple[tuple[str, str], ...]:
+    """Return the response headers. They are cached, because calls that were committed together share them."""
+    age = "" if age_ms is None else f"; age={age_ms / 1000:g}"
+    return (
+        ("quorate-token", str(token)),
+        ("quorate-consistency", f"{level.value}{age}"),
+        *((("etag", f'"{revision}"'),) if revision else ()),
+    )
