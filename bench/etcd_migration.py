@@ -27,7 +27,7 @@ from quorate.common.runtime.steps import run_to_completion
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import build_buckets
 from quorate.services.etcd.mvcc.key_value import KeyVersion
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate
 from tests.support.fixtures.client_servers import etcd_35
 
@@ -37,7 +37,7 @@ MIB = 1 << 20
 
 def write_snapshot(path: Path, keys: int) -> None:
     """Write an etcd snapshot file with `keys` keys of one version each."""
-    store = Store(1 << 40)
+    store = EtcdStore(1 << 40)
     for number in range(keys):
         store._keyspace.load(KeyVersion(b"/bench/%09d" % number, b"v" * VALUE_BYTES, number + 2, number + 2, 1, 0))
     store.revision = keys + 1

@@ -35,7 +35,7 @@ from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.consul.store import store as consul_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
-from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.membership import commands as cluster_commands
 from quorate.services.membership import store as cluster_store
 from quorate.services.objects.eventual import records as eventual_records
@@ -44,7 +44,7 @@ from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.store import commands as objects_commands
 from quorate.services.objects.store import snapshot as objects_snapshot
 from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
-from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.statemachine import store as machine_store
 from quorate.storage import backup
 from quorate.storage.datadir import atomic_rename, metadata

@@ -35,11 +35,11 @@ from quorate.net.wire.zookeeper.protocol import (
 from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.consul.store import kv as consul_kv
-from quorate.services.consul.store.store import Store as ConsulStore
+from quorate.services.consul.store.store import ConsulStore
 from quorate.services.consul.store.txn import Operation, Outcome, Transaction
 from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store import commands as etcd
-from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.membership import commands as cluster
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
@@ -69,11 +69,10 @@ from quorate.services.objects.store.commands import (
     object_key,
     object_slot,
 )
-from quorate.services.objects.store.store import AbortReason
-from quorate.services.objects.store.store import Store as ObjectsStore
+from quorate.services.objects.store.store import AbortReason, ObjectsStore
 from quorate.services.zookeeper.store import commands as zookeeper
 from quorate.services.zookeeper.store.permissions import Identities
-from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.statemachine.store import MachineDefinition, StateMachineStore
 from tests.support.etcd.store_helpers import apply_all, encode_command
 from tests.support.membership_store import address, incarnation_of, voter

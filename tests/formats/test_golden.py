@@ -13,7 +13,7 @@ import pytest
 from quorate.common.runtime.format_version import NEWEST
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, make_result_key, object_key
-from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.service_samples import NOW_MS
 from tests.unit.services.objects.test_store import apply, restore_store
@@ -60,7 +60,7 @@ def test_objects_log_and_snapshot_of_format_3_give_the_same_checksums() -> None:
         msgspec.msgpack.decode(require_golden_file(f"objects_{name}.bin", 3).read_bytes())
         for name in ("commands", "snapshot")
     )
-    replayed, loaded = Store(), restore_store(chunks)
+    replayed, loaded = ObjectsStore(), restore_store(chunks)
     replayed.apply(commands, NOW_MS)
     assert [*map(replayed.checksum, loaded.checksum_parts())] == [*map(loaded.checksum, loaded.checksum_parts())]
 
@@ -70,7 +70,7 @@ def test_objects_store_in_format_3_ignores_format_4_commands_and_fields() -> Non
     apples = object_key(ObjectName("stock", "apples"))
     call = TaskSpec(NOW_MS + 7, "/stock/apples/rot", b"{}")
     opaque = make_result_key("opaque")
-    store, expected = Store(), Store()
+    store, expected = ObjectsStore(), ObjectsStore()
     apply(expected, Commit((), tasks=(Task(call, apples),)), Commit(()))
     timer = Task(msgspec.structs.replace(call, is_timer=True), apples)
     assert apply(store, Commit((), tasks=(timer,)), Commit((), deleted=(apples,))) == [1, 2]

@@ -15,7 +15,7 @@ from quorate.services.api import Service
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.service import create_service
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class Cluster:
         self.simulation = Simulation(seed)
         self.settings = settings or ConsulConfig()
         """A node reads these when it starts."""
-        service = Service("consul", Store, lambda *parts: create_service(self.settings).create_frontend(*parts))
+        service = Service("consul", ConsulStore, lambda *parts: create_service(self.settings).create_frontend(*parts))
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         self.node_count = node_count
         for node in range(node_count):
@@ -60,7 +60,7 @@ class Cluster:
         assert group is not None and isinstance(group.frontend, ConsulFrontend)
         return group.frontend
 
-    def store(self, node: int) -> Store:
+    def store(self, node: int) -> ConsulStore:
         return self.frontend(node).backend.store
 
     @property

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from quorate._version import __version__
-from quorate.cli.common.errors import EXIT_INTERRUPTED, CommandError
+from quorate.cli.common.errors import EXIT_INTERRUPTED, CliError
 from quorate.common.runtime.format_version import UnknownFormatError
 
 SECTIONS = MappingProxyType(
@@ -111,11 +111,11 @@ class LazyGroup(click.Group):
         except KeyboardInterrupt:
             ctx.exit(EXIT_INTERRUPTED)
         except UnknownFormatError as error:
-            raise CommandError(str(error)) from error
+            raise CliError(str(error)) from error
         except OSError as error:
             if error.filename is None:
                 raise
-            raise CommandError(f"cannot use {error.filename}: {error.strerror}") from error
+            raise CliError(f"cannot use {error.filename}: {error.strerror}") from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = formatter.width - 6 - max(map(len, COMMANDS))

@@ -233,16 +233,16 @@ def read_stored_objects(disk: Disk) -> dict[int, tuple[int, Iterator[tuple[Objec
     """
     from quorate.node.disaster_recovery import load_data_dir
     from quorate.services.objects.store.commands import parse_object_key
-    from quorate.services.objects.store.store import Store
+    from quorate.services.objects.store.store import ObjectsStore
 
-    def objects_in(store: Store) -> Iterator[tuple[ObjectName, bytes]]:
+    def objects_in(store: ObjectsStore) -> Iterator[tuple[ObjectName, bytes]]:
         table = store.objects
         return ((parse_object_key(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key)))
 
     return {
         group: (loaded.store.revision, objects_in(loaded.store))
         for group, loaded in load_data_dir(disk).stores.items()
-        if isinstance(loaded.store, Store)
+        if isinstance(loaded.store, ObjectsStore)
     }
 
 

@@ -24,7 +24,7 @@ from quorate.client.recipes.rate_limiter import LIMITERS_PREFIX
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
 from quorate.common.runtime.steps import run_to_completion
 from quorate.services.etcd.lease import Lessor
-from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
 
 POLL_INTERVAL_S: Final = 0.001

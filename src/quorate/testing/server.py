@@ -37,7 +37,7 @@ from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.store.sessions import SESSIONS, DestroySession, decode_session
 from quorate.services.etcd.frontend import EtcdFrontend
-from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import ObjectsRouter

@@ -15,7 +15,7 @@ from quorate.lab.simulation.runtime.violation import Violation
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 
 ATTEMPT = Attempt(b"id", 0, 1)
 PREPARE = 1, Prepare(ATTEMPT, Commit(()))
@@ -25,7 +25,7 @@ APPLY, DISCARD = (1, Resolve(ATTEMPT.id, True)), (1, Resolve(ATTEMPT.id, False))
 FORGET = 0, Forget((ATTEMPT.id,))
 
 
-def observe(steps: list[tuple[int, Command]], stores: list[Store]) -> tuple[list[str], Counter[str]]:
+def observe(steps: list[tuple[int, Command]], stores: list[ObjectsStore]) -> tuple[list[str], Counter[str]]:
     """Report (shard, command) pairs as applied, and return the failed checks and the coverage."""
     violations: list[Violation] = []
     coverage = Counter[str]()
@@ -40,7 +40,7 @@ def observe(steps: list[tuple[int, Command]], stores: list[Store]) -> tuple[list
     ("steps", "recoveries"), [([PREPARE, COMMIT, APPLY, FORGET, ABORT, DISCARD], 0), ([PREPARE, ABORT, DISCARD], 1)]
 )
 def test_correct_attempt_passes(steps: list[tuple[int, Command]], recoveries: int) -> None:
-    checks, coverage = observe(steps, [Store(0), Store(1)])
+    checks, coverage = observe(steps, [ObjectsStore(0), ObjectsStore(1)])
     assert (checks, coverage[RECOVERIES_KEY]) == ([], recoveries)
 
 
@@ -57,17 +57,17 @@ def test_correct_attempt_passes(steps: list[tuple[int, Command]], recoveries: in
     ],
 )
 def test_disagreement_about_attempt_is_reported(steps: list[tuple[int, Command]]) -> None:
-    assert observe(steps, [Store(0), Store(1)])[0] == ["atomic commitment"]
+    assert observe(steps, [ObjectsStore(0), ObjectsStore(1)])[0] == ["atomic commitment"]
 
 
 def test_slot_with_two_owners_is_reported() -> None:
-    stores = [Store(0), Store(1)]
+    stores = [ObjectsStore(0), ObjectsStore(1)]
     stores[1].ownership.set_state(5, 6, SlotState.OWNED)
     assert observe([PREPARE, COMMIT], stores)[0] == ["slot ownership"]
 
 
 def test_rows_in_foreign_slots_are_leftovers() -> None:
-    store, shard_map = Store(1), ShardMap({0: 1, 1: 100})
+    store, shard_map = ObjectsStore(1), ShardMap({0: 1, 1: 100})
     assert find_leftover(store, shard_map) == ""
     store.objects.put(b"cell\0a", 1, b"")
     assert "has not purged an object" in find_leftover(store, shard_map)

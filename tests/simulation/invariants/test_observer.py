@@ -35,7 +35,7 @@ from quorate.node.config.config import LimitsConfig, StorageConfig
 from quorate.services.api import Service
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.commands import create_session, write
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EPHEMERAL, Result
 from quorate.storage.wal.log import WriteAheadLog
 
@@ -355,14 +355,14 @@ def test_check_state_detects_unlisted_ephemeral() -> None:
 
 
 def test_command_without_zxid_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    apply = Store.apply
+    apply = ZooKeeperStore.apply
 
-    def apply_without_zxid(self: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
+    def apply_without_zxid(self: ZooKeeperStore, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         results = apply(self, commands, time_ms)
         self.zxid -= 1
         return results
 
     first, _, violations = stores()
-    monkeypatch.setattr(Store, "apply", apply_without_zxid)
+    monkeypatch.setattr(ZooKeeperStore, "apply", apply_without_zxid)
     first.apply(commands(), 5)
     assert [violation.check for violation in violations] == ["zxid order"]

@@ -13,7 +13,7 @@ from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeR
 from quorate.services.api import SnapshotChunks
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 
 def stores() -> tuple[ObservedStore, ObservedStore, list[Violation]]:
@@ -96,14 +96,14 @@ def test_time_or_revision_going_backwards_is_detected(monkeypatch: pytest.Monkey
     first.apply(BATCH[:5], 5)
     first.apply(BATCH[5:6], 4)
     assert checks(violations) == ["time order"]
-    apply = Store.apply
+    apply = EtcdStore.apply
 
-    def apply_and_rewind(self: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
+    def apply_and_rewind(self: EtcdStore, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         results = apply(self, commands, time_ms)
         self.revision -= 3
         return results
 
-    monkeypatch.setattr(Store, "apply", apply_and_rewind)
+    monkeypatch.setattr(EtcdStore, "apply", apply_and_rewind)
     first.apply([put(b"k")], 5)
     assert checks(violations) == ["time order", "revision order"]
 
@@ -132,4 +132,4 @@ def test_snapshot_without_command_count_is_rejected() -> None:
     first, second, _ = stores()
     first.apply(BATCH, 5)
     with pytest.raises(ValueError, match="number of commands"):
-        restore(second, Store.snapshot(first))
+        restore(second, EtcdStore.snapshot(first))

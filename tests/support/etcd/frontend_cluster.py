@@ -24,7 +24,7 @@ from quorate.services.api import ClusterChangeError, FrontendConfig, Member, Mem
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.service import create_service
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.e2e.cluster import eventually
 from tests.support.fake_groups import FakeGroupBase
 
@@ -157,7 +157,7 @@ class FrontendNode:
 
     def __init__(self, cluster: FrontendCluster, node_id: int, config: FrontendConfig, options: EtcdConfig) -> None:
         service = create_service(options)
-        self.store: Store = service.create_store()
+        self.store: EtcdStore = service.create_store()
         self.group = FakeGroup(cluster, node_id)
         self.cluster = FakeClusterAdmin(cluster, node_id)
         config = dataclasses.replace(config, cluster=self.cluster)

@@ -26,7 +26,7 @@ from quorate.services.etcd.pipeline.write_queue import WriteQueue
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import make_authenticator
 from tests.support.fake_groups import FakeGroupBase
 
@@ -107,7 +107,7 @@ class PipelineHarness(FakeGroupBase):
         self.submitted: list[tuple[Sequence[bytes], Sequence[Any]]] = []
         self.read_index_callbacks: list[Callable[[bool], None]] = []
         self.scheduled_flushes = 0
-        header, store = HeaderWriter(1, 2), Store(quota_bytes)
+        header, store = HeaderWriter(1, 2), EtcdStore(quota_bytes)
         self.store = store
         self.auth_store = store.auth_store
         callers = make_authenticator(store)
@@ -183,7 +183,7 @@ class PipelineHarness(FakeGroupBase):
 
     def read_range(self, keys: int) -> FakeUnaryCall:
         """Start a linearizable read of a range that has `keys` keys."""
-        store = Store()
+        store = EtcdStore()
         store.apply(
             [commands.PUT + pb.PutRequest(key=b"k%d" % number).SerializeToString() for number in range(keys)], 1
         )

@@ -12,7 +12,7 @@ from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.tokens import SimpleTokens
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 COMMAND_TYPES: Final[dict[type[Message], tuple[bytes, type[Message]]]] = {
     pb.PutRequest: (commands.PUT, pb.PutResponse),
@@ -44,7 +44,7 @@ def decode_result(result: Result, response_type: type[Message]) -> Any:
     return response
 
 
-def apply_all(store: Store, commands: list[bytes], time_ms: int = 1) -> list[Result]:
+def apply_all(store: EtcdStore, commands: list[bytes], time_ms: int = 1) -> list[Result]:
     """Apply all commands, in several calls if necessary as a group does, and return the materialized results."""
     results: list[Result] = []
     while len(results) < len(commands):
@@ -52,16 +52,16 @@ def apply_all(store: Store, commands: list[bytes], time_ms: int = 1) -> list[Res
     return results
 
 
-def materialize(store: Store, result: Result) -> Result:
+def materialize(store: EtcdStore, result: Result) -> Result:
     return result if result.lazy_response is None else store.build_response(result).finish()
 
 
-def apply(store: Store, request: Message | bytes, time_ms: int = 1) -> Any:
+def apply(store: EtcdStore, request: Message | bytes, time_ms: int = 1) -> Any:
     (result,) = apply_all(store, [encode_command(request)], time_ms)
     return decode_result(result, RESPONSE_TYPES[encode_command(request)[:1]])
 
 
-def put(store: Store, key: bytes, value: bytes = b"", **options: Any) -> int:
+def put(store: EtcdStore, key: bytes, value: bytes = b"", **options: Any) -> int:
     """Put a key and return the new revision."""
     response = apply(store, pb.PutRequest(key=key, value=value, **options))
     assert not isinstance(response, EtcdError), response
@@ -69,19 +69,19 @@ def put(store: Store, key: bytes, value: bytes = b"", **options: Any) -> int:
     return revision
 
 
-def read(store: Store, key: bytes, range_end: bytes = b"", **options: Any) -> Any:
+def read(store: EtcdStore, key: bytes, range_end: bytes = b"", **options: Any) -> Any:
     return decode_result(store.range(pb.RangeRequest(key=key, range_end=range_end, **options)), pb.RangeResponse)
 
 
-def keys_and_values(store: Store, key: bytes, range_end: bytes = b"", **options: Any) -> list[tuple[bytes, bytes]]:
+def keys_and_values(store: EtcdStore, key: bytes, range_end: bytes = b"", **options: Any) -> list[tuple[bytes, bytes]]:
     return [(kv.key, kv.value) for kv in read(store, key, range_end, **options).kvs]
 
 
-def make_authenticator(store: Store) -> Authenticator:
+def make_authenticator(store: EtcdStore) -> Authenticator:
     """Create the authenticator that frontend components require. It has no effect while there are no users."""
     return Authenticator(store, SimpleTokens(store.auth_store, 300_000), 0)
 
 
-def finish_compaction(store: Store) -> None:
+def finish_compaction(store: EtcdStore) -> None:
     while store.compact_step(1000):
         pass

@@ -19,7 +19,7 @@ from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import WatchManager
 from quorate.services.etcd.watch.stream import WatchStream
 from tests.support.etcd.recorded_call import RecordedCall
@@ -28,7 +28,7 @@ from tests.support.etcd.store_helpers import make_authenticator
 SETTLE_ITERATIONS = 300
 
 
-class CountingStore(Store):
+class CountingStore(EtcdStore):
     """A store that counts the reads made on behalf of watches."""
 
     def __init__(self) -> None:

@@ -26,7 +26,7 @@ from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 T = TypeVar("T")
 PROTOCOL = os.environ.get("QUORATE_TEST_PROTOCOL") or format_protocols(parse_protocols(None, [ZOOKEEPER.name]))
@@ -54,14 +54,14 @@ class ZooKeeperCluster(SimulatedCluster):
         settings = ClusterSettings(count, [ZOOKEEPER], protocol, spares, limits or LimitsConfig())
         super().__init__(Simulation(seed), settings, services=lambda node: [self._create_service(node)])
         self.random = Random(seed)
-        self.stores: dict[int, Store] = {}
+        self.stores: dict[int, ZooKeeperStore] = {}
         self.exit_errors: dict[int, BaseException] = {}
         """The error with which each node exited on its own. Only removal from the cluster is an expected reason."""
         self.on_exit = self._record_exit
         self._clients = self.simulation.boot(client_host(0), "client-0")
 
     def _create_service(self, node: int) -> Service:
-        store = self.stores[node] = Store()
+        store = self.stores[node] = ZooKeeperStore()
         return Service(ZOOKEEPER.name, lambda: store, ZOOKEEPER.create_frontend)
 
     def _record_exit(self, node: int, error: BaseException, served: bool) -> None:

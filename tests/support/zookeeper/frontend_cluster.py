@@ -23,7 +23,7 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.server.pending_requests import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.fake_groups import FakeGroupBase
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ class Node:
     """The store, group and frontend of one node."""
 
     def __init__(self, cluster: Cluster, node_id: int, config: FrontendConfig) -> None:
-        self.store = Store()
+        self.store = ZooKeeperStore()
         self.group = FakeGroup(cluster, node_id)
         self.frontend = ZooKeeperFrontend(self.store, self.group, config, SESSION_TIMEOUTS)
 

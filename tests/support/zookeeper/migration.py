@@ -31,7 +31,7 @@ from quorate.net.wire.zookeeper.protocol import (
     SetData,
     pack_multi,
 )
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.e2e.up_command import find_port_block
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR
@@ -190,7 +190,7 @@ async def read_tree(endpoint: str) -> Tree:
     return tree
 
 
-def tree_of(store: Store) -> Tree:
+def tree_of(store: ZooKeeperStore) -> Tree:
     """Return what `read_tree` would read from a server with this store."""
     tree, stack = {}, [(b"", store.tree.root)]
     while stack:

@@ -8,14 +8,14 @@ from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.protocol import STAT, Check, Create, CreateTTL, Delete, SetACL, SetData, Stat
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import Result
 
 PASSWORD = b"0123456789abcdef"
 SESSION = 0x1000
 
 
-def apply_all(store: Store, commands: Sequence[bytes], time_ms: int) -> list[Result]:
+def apply_all(store: ZooKeeperStore, commands: Sequence[bytes], time_ms: int) -> list[Result]:
     """Call `store.apply` until every command has a result, as a group does."""
     results: list[Result] = []
     while len(results) < len(commands):
@@ -26,8 +26,8 @@ def apply_all(store: Store, commands: Sequence[bytes], time_ms: int) -> list[Res
 class Writer:
     """Opens a session and applies commands to a store on its behalf, advancing the time by 1 ms per command."""
 
-    def __init__(self, store: Store | None = None, session_id: int = SESSION) -> None:
-        self.store = store or Store()
+    def __init__(self, store: ZooKeeperStore | None = None, session_id: int = SESSION) -> None:
+        self.store = store or ZooKeeperStore()
         self.session_id = session_id
         result = self.apply(commands.create_session(session_id, 4000, PASSWORD, 1))
         assert result[0] == 0

@@ -30,7 +30,7 @@ from quorate.node.disaster_recovery import (
 from quorate.node.replication.decode_check import load_snapshot
 from quorate.node.replication.messages import PayloadCodec
 from quorate.services.membership.store import ClusterStore
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.storage.backup import DataDirNotEmptyError
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.posix import PosixDisk
@@ -63,8 +63,8 @@ def recover_survivor(disk: PosixDisk, options: RecoveryOptions) -> RecoveryResul
     return asyncio.run(recover(disk, inspect_data_dir(disk), options, "test"))
 
 
-def zookeeper_state(disk: PosixDisk) -> Store:
-    store, snapshots = Store(), SnapshotStore(disk)
+def zookeeper_state(disk: PosixDisk) -> ZooKeeperStore:
+    store, snapshots = ZooKeeperStore(), SnapshotStore(disk)
     (info,) = snapshots.list_snapshots(1)
     load_snapshot(info.path, snapshots.open(info), store)
     return store

@@ -11,11 +11,10 @@ from quorate.common.runtime.format_version import NEWEST
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
 from quorate.services.api import RestorableStore
-from quorate.services.etcd.store.store import CompactedError
-from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from quorate.services.membership.commands import Add, Promote
 from quorate.services.objects.store.commands import EnableOutbound, RetryTask
-from quorate.services.objects.store.store import Store as ObjectsStore
+from quorate.services.objects.store.store import ObjectsStore
 from tests.formats.service_samples import NOW_MS, SERVICES
 from tests.support.etcd.store_helpers import apply, put
 from tests.support.marks import thorough

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 import quorate
 from quorate import crdt
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.run.serve import _check_schema_compatibility
 from quorate.crdt.entries import Element, Entries, Tally
 from quorate.objects.model.loader import UserCode
@@ -311,5 +311,5 @@ def test_schema_check_of_successive_releases(tmp_path: Path, releases: list[Any]
     for fields in releases[:-1] if message else releases:
         serve(fields)
     if message:
-        with pytest.raises(CommandError, match=message):
+        with pytest.raises(CliError, match=message):
             serve(releases[-1])

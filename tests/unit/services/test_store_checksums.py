@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.membership.commands import Add, Member, Recover
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import Commit, make_result_key
-from quorate.services.objects.store.store import Store as ObjectsStore
-from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
+from quorate.services.objects.store.store import ObjectsStore
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.etcd.store_helpers import put
 from tests.support.zookeeper.store_helpers import Writer
 

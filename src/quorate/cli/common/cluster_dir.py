@@ -29,7 +29,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FILE
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.node.config.config import (
     MAX_MEMBERS,
     NodeConfig,
@@ -85,26 +85,26 @@ def locked_directory(path: Path) -> Iterator[None]:
     """Create the directory if necessary, and lock it against a second `quorate up`.
 
     Raises:
-        CommandError: The directory is unusable, contains other files, or is already locked.
+        CliError: The directory is unusable, contains other files, or is already locked.
     """
     try:
         if path.exists() and not path.is_dir():
-            raise CommandError(f"{path} is not a directory. Choose another location with --data.")
+            raise CliError(f"{path} is not a directory. Choose another location with --data.")
         if path.is_dir() and not (path / METADATA_FILE).exists() and (unknown_files := _find_unknown_files(path)):
-            raise CommandError(
+            raise CliError(
                 f"{path} contains other files ({_summarize_names(unknown_files)}) and no cluster. Choose an empty or "
                 "new directory with --data."
             )
         path.mkdir(0o700, parents=True, exist_ok=True)
         lock_fd = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as error:
-        raise CommandError(f"cannot use {path}: {error.strerror}. Choose another location with --data.") from error
+        raise CliError(f"cannot use {path}: {error.strerror}. Choose another location with --data.") from error
     try:
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             owner_pid = os.read(lock_fd, 20).decode("ascii", "replace").strip() or "unknown"
-            raise CommandError(
+            raise CliError(
                 f"another `quorate up` (process {owner_pid}) is running the cluster in {path}. Stop it first, or use "
                 "other ports and choose another directory with --data."
             ) from None
@@ -130,11 +130,11 @@ def open_cluster(
     If `nodes`, `protocol` or `services` is `None`, the stored value is used, or the default for a new cluster.
     `protocol` has the syntax that `parse_protocols` accepts.
 
-    `validate` should raise `CommandError` if the cluster cannot run. The settings of a new cluster are permanent, so
+    `validate` should raise `CliError` if the cluster cannot run. The settings of a new cluster are permanent, so
     they are written only after it has returned.
 
     Raises:
-        CommandError: The existing cluster was created with different settings.
+        CliError: The existing cluster was created with different settings.
     """
     metadata = _read_metadata(path)
     if metadata is not None and metadata.removing:
@@ -153,13 +153,13 @@ def open_cluster(
         write_metadata(path, metadata)
         return metadata
     if nodes is not None and nodes != metadata.nodes:
-        raise CommandError(
+        raise CliError(
             f"the cluster in {path} was created with {metadata.nodes} nodes, not {nodes}. Run it with --nodes "
             f"{metadata.nodes} and add nodes while it is running (see `quorate member add --help`), choose another "
             "directory with --data, or delete its data with --fresh."
         )
     if services not in (None, metadata.services, metadata.current_services):
-        raise CommandError(
+        raise CliError(
             f"the cluster in {path} serves {','.join(metadata.current_services)}, not {','.join(services or ())}. "
             "Run it without --services and change them with `quorate service`, choose another directory with --data, "
             "or delete its data with --fresh."
@@ -168,7 +168,7 @@ def open_cluster(
         protocol is not None
         and (requested := _normalize_protocol(protocol, metadata.services, metadata.nodes)) != metadata.protocol
     ):
-        raise CommandError(
+        raise CliError(
             f"the cluster in {path} was created with the protocol {metadata.protocol}, not {requested}. Run it with "
             f"--protocol {metadata.protocol}, choose another directory with --data, or delete its data with --fresh."
         )
@@ -182,7 +182,7 @@ def _normalize_protocol(protocol: str | None, services: tuple[str, ...], nodes: 
         check_quorums(protocols, nodes)
         return format_protocols(protocols)
     except ValueError as error:
-        raise CommandError(f"--protocol {protocol}: {error}") from error
+        raise CliError(f"--protocol {protocol}: {error}") from error
 
 
 def write_secrets(path: Path) -> None:
@@ -208,14 +208,14 @@ def remove_cluster(path: Path) -> None:
     """Delete the cluster in a locked directory, if there is one.
 
     Raises:
-        CommandError: The directory contains unknown files. In that case nothing is deleted.
+        CliError: The directory contains unknown files. In that case nothing is deleted.
     """
     metadata = _read_metadata(path)
     if metadata is None:
         return
     unknown_files = _find_unknown_files(path)
     if unknown_files:
-        raise CommandError(
+        raise CliError(
             f"--fresh would delete {path}, but it contains files that Quorate did not create: "
             f"{_summarize_names(unknown_files)}. Move them elsewhere, or choose another directory with --data."
         )
@@ -280,7 +280,7 @@ def _remove_nodes(path: Path) -> None:
             if node_directory(path, node).is_dir():
                 shutil.rmtree(node_directory(path, node))
     except OSError as error:
-        raise CommandError(f"cannot delete {error.filename}: {error.strerror}. Fix this and try again.") from error
+        raise CliError(f"cannot delete {error.filename}: {error.strerror}. Fix this and try again.") from error
 
 
 def _read_metadata(path: Path) -> ClusterMetadata | None:
@@ -290,10 +290,10 @@ def _read_metadata(path: Path) -> ClusterMetadata | None:
     except FileNotFoundError:
         return None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise CommandError(f"{file} is corrupt: {error}. Choose another directory with --data.") from error
+        raise CliError(f"{file} is corrupt: {error}. Choose another directory with --data.") from error
     match document:
         case {"format": int(version)} if version not in (FORMAT_WITHOUT_SERVICES, FORMAT_VERSION):
-            raise CommandError(
+            raise CliError(
                 f"{file} has format {version}, but this version of Quorate only supports formats up to "
                 f"{FORMAT_VERSION}. Choose another directory with --data."
             )
@@ -311,12 +311,12 @@ def _read_metadata(path: Path) -> ClusterMetadata | None:
                 )
                 enabled = parse_services(document["enabled"]) if document.get("enabled") else ()
             except ValueError as error:
-                raise CommandError(
+                raise CliError(
                     f"{file} has an invalid `services` setting: {error}. Choose another directory with --data."
                 ) from error
             return ClusterMetadata(cluster, nodes, protocol, services, removing, formed, enabled)
         case _:
-            raise CommandError(
+            raise CliError(
                 f"{file} is not the metadata file of a Quorate cluster. Choose another directory with --data."
             )
 

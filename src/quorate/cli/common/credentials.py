@@ -13,7 +13,7 @@ import click
 from click.core import ParameterSource
 
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, read_tokens
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 
 if TYPE_CHECKING:
     import ssl
@@ -82,7 +82,7 @@ class Credentials:
         """Build credentials from the options and the environment, falling back to the local cluster's tokens.
 
         Raises:
-            CommandError: A certificate, key or token file is invalid.
+            CliError: A certificate, key or token file is invalid.
         """
         token = _load_token(Path(token_file)) if token_file else os.environ.get(TOKEN_ENV_VAR, "")
         if not (ca or cert or token):
@@ -109,15 +109,15 @@ class Credentials:
 
 
 def _load_token(file: Path) -> str:
-    """Return the first token in a file that has the format of a node's token file, or raise `CommandError`."""
+    """Return the first token in a file that has the format of a node's token file, or raise `CliError`."""
     for line in file.read_text(errors="replace").splitlines():
         if words := line.partition("#")[0].split():
             return words[-1]
-    raise CommandError(f"{file} contains no token")
+    raise CliError(f"{file} contains no token")
 
 
 def _create_tls_context(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
-    """Create a client TLS context, or raise `CommandError` if the files are invalid."""
+    """Create a client TLS context, or raise `CliError` if the files are invalid."""
     import ssl
 
     from quorate.client.shared.config import ClientOptions, tls_context
@@ -132,6 +132,6 @@ def _create_tls_context(ca: str | None, cert: str | None, key: str | None) -> ss
     try:
         return tls_context(options)
     except ssl.SSLError as error:
-        raise CommandError(
+        raise CliError(
             f"--ca, --cert and --key must be PEM files, and the key must match the certificate ({error.reason})"
         ) from error

@@ -13,7 +13,7 @@ from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError
 from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_first_endpoint
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.node.config.address import Address, parse_address
 
 DEFAULT_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in (4181, 4182, 4183))
@@ -87,18 +87,18 @@ def format_command(command: str, endpoints: Endpoints) -> str:
     return f"quorate {command}{options}{endpoints.credentials.cli_flags}"
 
 
-def to_command_error(error: AdminRequestError) -> CommandError:
+def to_command_error(error: AdminRequestError) -> CliError:
     """Convert a failure of `query_cluster` or `query_first_endpoint` into an error for the user."""
     if isinstance(error, AccessDeniedError):
-        return CommandError(str(error))
-    return CommandError(
+        return CliError(str(error))
+    return CliError(
         f"no node responded ({error}). Check that the cluster is running (`quorate up`), or pass an admin address "
         "with --endpoint."
     )
 
 
 async def find_node(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
-    """Return the admin address and status of the first endpoint that responds, or raise `CommandError`."""
+    """Return the admin address and status of the first endpoint that responds, or raise `CliError`."""
     try:
         return await query_first_endpoint(endpoints)
     except AdminRequestError as error:
@@ -106,7 +106,7 @@ async def find_node(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
 
 
 def fetch_cluster_view(endpoints: Endpoints) -> ClusterView:
-    """Query every node of the cluster, or raise `CommandError` if no endpoint responds."""
+    """Query every node of the cluster, or raise `CliError` if no endpoint responds."""
     try:
         return asyncio.run(query_cluster(endpoints))
     except AdminRequestError as error:

@@ -17,32 +17,32 @@ EXIT_INVALID_CONFIG = 78
 """A node's configuration is invalid (`EX_CONFIG` in sysexits.h). Restarting the node will not help."""
 
 
-class CommandError(click.ClickException):
+class CliError(click.ClickException):
     """An expected failure of a command, printed as `Error: ...` without a traceback.
 
     The message should say what is wrong and how to fix it.
     """
 
 
-class InvalidConfigError(CommandError):
+class InvalidConfigError(CliError):
     """The configuration is invalid, so a process supervisor should not restart the command."""
 
     exit_code = EXIT_INVALID_CONFIG
 
 
-class UnavailableError(CommandError):
+class UnavailableError(CliError):
     """The cluster is unavailable, or a required program or library is not installed."""
 
     exit_code = EXIT_UNAVAILABLE
 
 
-class OutcomeUnknownError(CommandError):
+class OutcomeUnknownError(CliError):
     """A change may have been made or may still take effect, so the user should check before retrying."""
 
     exit_code = EXIT_OUTCOME_UNKNOWN
 
 
-class CommandInterruptedError(CommandError):
+class CommandInterruptedError(CliError):
     """The user pressed Ctrl-C during an operation that may continue after the command exits."""
 
     exit_code = EXIT_INTERRUPTED

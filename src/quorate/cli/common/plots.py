@@ -9,18 +9,18 @@ import html
 import io
 from typing import TYPE_CHECKING, Literal
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
 def require_matplotlib() -> None:
-    """Raise `CommandError` if matplotlib is not installed. Call this before starting a long computation."""
+    """Raise `CliError` if matplotlib is not installed. Call this before starting a long computation."""
     try:
         import matplotlib.figure  # noqa: F401  only checks that it is installed
     except ImportError as error:
-        raise CommandError("plots need matplotlib, which is not installed: pip install matplotlib") from error
+        raise CliError("plots need matplotlib, which is not installed: pip install matplotlib") from error
 
 
 def render_figure(figure: Figure, image_format: Literal["svg", "png"]) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.node.config.address import Address
 from quorate.node.host.port_check import address_problem
 from quorate.services.registry import SERVICES
@@ -29,7 +29,7 @@ class BasePorts:
 
 
 def check_ports(ports: BasePorts, nodes: int) -> None:
-    """Raise `CommandError`, naming the option to change, unless all ports are distinct, valid and free."""
+    """Raise `CliError`, naming the option to change, unless all ports are distinct, valid and free."""
     owners: dict[int, str] = {}
     problems: list[str] = []
     for node in range(nodes):
@@ -45,7 +45,7 @@ def check_ports(ports: BasePorts, nodes: int) -> None:
                 if problem:
                     problems.append(f"{description} {problem}")
     if problems:
-        raise CommandError("\n  ".join(["cannot use these ports; choose others with the options shown:", *problems]))
+        raise CliError("\n  ".join(["cannot use these ports; choose others with the options shown:", *problems]))
 
 
 def _port_option(listener: str) -> str:

@@ -5,7 +5,7 @@
     def size(cluster: ConnectionConfig) -> None:
         entry = run_with_store(cluster, lambda store: store.get("motd"))
 
-Commands access etcd keys, ZooKeeper znodes and Consul keys through the `Store` interface.
+Commands access etcd keys, ZooKeeper znodes and Consul keys through the `KeyValueClient` interface.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import click
 
 from quorate.cli.common.credentials import certificate_options
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
-from quorate.cli.common.errors import CommandError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
+from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
 
 if TYPE_CHECKING:
     import ssl
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
         async def release(self) -> None: ...
         async def holders(self) -> list[Contender]: ...
 
-    class Store(Protocol):
+    class KeyValueClient(Protocol):
         """The key-value and locking interface that the commands need from a client.
 
         `AsyncClient`, `ZooKeeperKVClient` and `ConsulKVClient` implement it. Methods raise
@@ -97,7 +97,7 @@ class ConnectionConfig:
     """`None` selects the default address of `quorate up` on this machine."""
     options: ClientOptions
 
-    def open(self, *, recipes: bool) -> AbstractAsyncContextManager[Store]:
+    def open(self, *, recipes: bool) -> AbstractAsyncContextManager[KeyValueClient]:
         """Create a client, to be used as an async context manager.
 
         Its `lock` and `election` methods are available only if `recipes` is true.
@@ -122,9 +122,9 @@ class ConnectionConfig:
                 return ConsulKVClient(self.url, self._tls(), os.environ.get(CONSUL_TOKEN_ENV_VAR, "").strip())
             # `AsyncKVClient` is `AsyncClient` without the recipes, and takes 25% less time to import.
             module, class_name = ("async_client", "AsyncClient") if recipes else ("kv.keys", "AsyncKVClient")
-            client: AbstractAsyncContextManager[Store] = getattr(import_module(f"quorate.client.{module}"), class_name)(
-                self.url, **self.options
-            )
+            client: AbstractAsyncContextManager[KeyValueClient] = getattr(
+                import_module(f"quorate.client.{module}"), class_name
+            )(self.url, **self.options)
             return client
         except (ValueError, OSError) as error:
             raise click.BadParameter(str(error), param_hint="--url") from error
@@ -201,7 +201,7 @@ def require_nonempty(context: click.Context, argument: click.Parameter, value: s
 
 def run_with_store(
     cluster: ConnectionConfig,
-    operation: Callable[[Store], Coroutine[Any, Any, R]],
+    operation: Callable[[KeyValueClient], Coroutine[Any, Any, R]],
     *,
     mutates: bool = False,
     recipes: bool = False,
@@ -215,7 +215,7 @@ def run_with_store(
         recipes: Whether the operation needs locks or elections.
 
     Raises:
-        CommandError: A condition failed, or the cluster rejected the request permanently.
+        CliError: A condition failed, or the cluster rejected the request permanently.
         UnavailableError: The cluster is unreachable or temporarily cannot serve the request.
         OutcomeUnknownError: A mutating operation may or may not have taken effect.
     """
@@ -232,7 +232,7 @@ def run_with_store(
             ) from None
         exit_with_signal(signal.SIGINT)
     except (errors.Conflict, errors.Compacted) as error:
-        raise CommandError(f"{error}.") from error
+        raise CliError(f"{error}.") from error
     except errors.OutcomeUnknown as error:
         if mutates:
             raise OutcomeUnknownError(
@@ -245,12 +245,12 @@ def run_with_store(
         # Permanent errors, such as an oversized value or a missing permission, must not exit with a code that suggests
         # retrying.
         is_transient = getattr(error, "is_transient", not isinstance(error, errors.Refused))
-        error_class = UnavailableError if is_transient else CommandError
+        error_class = UnavailableError if is_transient else CliError
         raise error_class(f"the cluster rejected the request ({error}).") from error
 
 
 async def _connect_and_run(
-    cluster: ConnectionConfig, operation: Callable[[Store], Coroutine[Any, Any, R]], recipes: bool
+    cluster: ConnectionConfig, operation: Callable[[KeyValueClient], Coroutine[Any, Any, R]], recipes: bool
 ) -> R:
     import asyncio
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Store
+    from quorate.cli.kv.connect import KeyValueClient
 
 EPILOG = f"""\b
 Examples:
@@ -33,7 +33,7 @@ def delete(cluster: ConnectionConfig, key: str, prefix: bool, yes: bool) -> None
     """Delete a key."""
     if not prefix:
         if not run_with_store(cluster, lambda store: store.delete(key), mutates=True):
-            raise CommandError(f"no such key: {key}")
+            raise CliError(f"no such key: {key}")
         return
     if not yes:
         if not sys.stdin.isatty():
@@ -44,12 +44,12 @@ def delete(cluster: ConnectionConfig, key: str, prefix: bool, yes: bool) -> None
             click.confirm(f"Delete {count_text} starting with {key!r}?", abort=True, err=True)
     deleted = run_with_store(cluster, lambda store: store.delete_prefix(key), mutates=True)
     if not deleted:
-        raise CommandError(f"no key starts with {key!r}")
+        raise CliError(f"no key starts with {key!r}")
     if sys.stdout.isatty():
         click.echo(f"{deleted:,} deleted")
 
 
-async def _count_keys(store: Store, prefix: str) -> int:
+async def _count_keys(store: KeyValueClient, prefix: str) -> int:
     count = 0
     async for _ in store.scan(prefix, keys_only=True):
         count += 1

@@ -19,7 +19,7 @@ from quorate.cli.kv.run_locked import (
 )
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Lock, Store
+    from quorate.cli.kv.connect import KeyValueClient, Lock
 
 RETRY_DELAY_S: Final = 1.0
 """The delay before campaigning again, so that a command that fails immediately does not overload the cluster."""
@@ -46,7 +46,7 @@ def elect(cluster: ConnectionConfig, task: LockedCommand, repeat: bool) -> None:
     runs its command.
     """
 
-    def create_election(store: Store) -> Lock:
+    def create_election(store: KeyValueClient) -> Lock:
         return store.election(task.name, ttl=task.ttl_s, timeout=task.timeout_s)
 
     async def report_leaders(election: Any) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 from quorate.cli.kv.output import entry_to_dict, to_json, write_line, write_value
 
@@ -30,7 +30,7 @@ def get(cluster: ConnectionConfig, key: str, revision: int | None, json_: bool) 
     """Print the value of a key."""
     entry = run_with_store(cluster, lambda store: store.get(key, revision=revision or 0))
     if entry is None:
-        raise CommandError(f"no such key: {key}")
+        raise CliError(f"no such key: {key}")
     if json_:
         write_line(to_json(entry_to_dict(entry)))
     else:

@@ -12,7 +12,7 @@ from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_op
 from quorate.cli.kv.output import entry_to_dict, to_json, write_line
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Store
+    from quorate.cli.kv.connect import KeyValueClient
 
 EPILOG = f"""\b
 Examples:
@@ -43,7 +43,7 @@ def ls(cluster: ConnectionConfig, prefix: str, long_: bool, json_: bool) -> None
     Lists the keys that start with PREFIX. For znodes, lists PREFIX and its descendants.
     """
 
-    async def print_keys(store: Store) -> None:
+    async def print_keys(store: KeyValueClient) -> None:
         async for entry in store.scan(prefix, keys_only=not (long_ or json_)):
             if json_:
                 write_line(to_json(entry_to_dict(entry)))

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 from quorate.cli.kv.output import encode_key, text_or_base64, to_json, write_line
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Store
+    from quorate.cli.kv.connect import KeyValueClient
 
 EPILOG = f"""\b
 Examples:
@@ -56,7 +56,7 @@ def put(
         raise click.UsageError("--if-missing and --if-revision are mutually exclusive")
     data = _read_value(value, file)
 
-    async def write(store: Store) -> int:
+    async def write(store: KeyValueClient) -> int:
         if if_missing:
             return await store.create(key, data)
         if if_revision is None:
@@ -64,7 +64,7 @@ def put(
         entry = await store.get(key)
         if entry is None or entry.revision != if_revision:
             actual_state = "does not exist" if entry is None else f"has revision {entry.revision}"
-            raise CommandError(f"nothing was written: {key} {actual_state}")
+            raise CliError(f"nothing was written: {key} {actual_state}")
         return await store.replace(entry, data)
 
     revision = run_with_store(cluster, write, mutates=True)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.kv.connect import (
     URL_ENV_VAR,
     Command,
@@ -25,7 +25,7 @@ from quorate.cli.kv.connect import (
 from quorate.cli.kv.watchdog import Watchdog
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Lock, Store
+    from quorate.cli.kv.connect import KeyValueClient, Lock
     from quorate.client.concurrency.cancel_scope import CancelScope
 
 EXIT_NOT_ACQUIRED: Final = 124
@@ -51,25 +51,25 @@ TIMEOUT_HELP: Final = "Give up after this many seconds. 0 tries once.  [default:
 TTL_HELP: Final = "Seconds without contact with the cluster before another client can take over."
 
 
-class NotAcquiredError(CommandError):
+class NotAcquiredError(CliError):
     """The lock or leadership was not acquired within the timeout."""
 
     exit_code = EXIT_NOT_ACQUIRED
 
 
-class LockLostError(CommandError):
+class LockLostError(CliError):
     """The lock or leadership was lost, and the command was terminated."""
 
     exit_code = EXIT_LOST
 
 
-class CannotExecuteError(CommandError):
+class CannotExecuteError(CliError):
     """The user's command could not be executed."""
 
     exit_code = EXIT_CANNOT_RUN
 
 
-class CommandNotFoundError(CommandError):
+class CommandNotFoundError(CliError):
     """The user's command was not found."""
 
     exit_code = EXIT_NOT_FOUND
@@ -137,7 +137,7 @@ def task_options(name_env_var: str) -> Callable[[Command], Command]:
 def run_with_lock(
     cluster: ConnectionConfig,
     task: LockedCommand,
-    create_lock: Callable[[Store], Lock],
+    create_lock: Callable[[KeyValueClient], Lock],
     report_waiting: Callable[[Lock], Coroutine[Any, Any, None]],
 ) -> LockedCommandExit:
     """Acquire the lock returned by `create_lock`, run the command, and release the lock.
@@ -160,7 +160,7 @@ def run_with_lock(
     if cluster.url is not None:
         environment[URL_ENV_VAR] = cluster.url
 
-    async def acquire_and_run(store: Store) -> LockedCommandExit:
+    async def acquire_and_run(store: KeyValueClient) -> LockedCommandExit:
         lock = create_lock(store)
         await _acquire(task, lock, report_waiting)
         return await _run_and_release(task, lock, environment, watchdog)

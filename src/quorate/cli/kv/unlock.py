@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final, cast
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.kv.connect import ZOOKEEPER_SCHEME, ConnectionConfig, cluster_options, require_nonempty, run_with_store
 from quorate.cli.kv.output import escape_line
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Store
+    from quorate.cli.kv.connect import KeyValueClient
     from quorate.client.async_client import AsyncClient
     from quorate.client.recipes.lock_base import AsyncBaseLock
     from quorate.client.recipes.wait_queue import Contender
@@ -67,11 +67,11 @@ def unlock(cluster: ConnectionConfig, name: str, token: int | None, kind: str, y
     if not run_with_store(
         cluster, lambda store: _create_recipe(store, kind, name).force_release(holder.token), mutates=True, recipes=True
     ):
-        raise CommandError(f"{_describe_holder(holder)} no longer holds {description}. Nothing was released.")
+        raise CliError(f"{_describe_holder(holder)} no longer holds {description}. Nothing was released.")
     click.echo(f"released {description}, held by {_describe_holder(holder)}")
 
 
-def _create_recipe(store: Store, kind: str, name: str) -> AsyncBaseLock:
+def _create_recipe(store: KeyValueClient, kind: str, name: str) -> AsyncBaseLock:
     client = cast("AsyncClient", store)
     if kind == "semaphore":
         # Only a semaphore's users know its limit, so every contender is treated as a possible holder.
@@ -82,18 +82,16 @@ def _create_recipe(store: Store, kind: str, name: str) -> AsyncBaseLock:
 
 
 def _select_holder(holders: list[Contender], token: int | None, description: str) -> Contender:
-    """Return the holder with `token`, or the only holder if `token` is `None`. Otherwise raise `CommandError`."""
+    """Return the holder with `token`, or the only holder if `token` is `None`. Otherwise raise `CliError`."""
     if not holders:
-        raise CommandError(f"{description} is not held. For another kind of recipe, use --kind.")
+        raise CliError(f"{description} is not held. For another kind of recipe, use --kind.")
     matching = [holder for holder in holders if token in (None, holder.token)]
     if len(matching) == 1:
         return matching[0]
     holder_list = ", ".join(map(_describe_holder, holders))
     if matching:
-        raise CommandError(f"{description} has several holders: {holder_list}. Choose one with --token.")
-    raise CommandError(
-        f"no holder of {description} has token {token}. It is held by {holder_list}. Nothing was released."
-    )
+        raise CliError(f"{description} has several holders: {holder_list}. Choose one with --token.")
+    raise CliError(f"no holder of {description} has token {token}. It is held by {holder_list}. Nothing was released.")
 
 
 def _describe_holder(holder: Contender) -> str:

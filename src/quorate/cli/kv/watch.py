@@ -17,7 +17,7 @@ from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.shared.values import Change
 
 if TYPE_CHECKING:
-    from quorate.cli.kv.connect import Store
+    from quorate.cli.kv.connect import KeyValueClient
 
 EPILOG = f"""\b
 Examples:
@@ -49,7 +49,7 @@ def watch(cluster: ConnectionConfig, prefix: str, revision: int | None, json_: b
     one line, as `put KEY VALUE` or `delete KEY`, with control characters escaped.
     """
 
-    async def print_changes(store: Store) -> None:
+    async def print_changes(store: KeyValueClient) -> None:
         with _interrupt_on_broken_pipe():
             async for change in store.watch(prefix, prefix=True, revision=revision or 0):
                 write_line(_format_json(change) if json_ else _format_text(change), flush=True)

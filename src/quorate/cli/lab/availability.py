@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.plots import html_page, inline_svg, render_figure, require_matplotlib
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
@@ -118,7 +118,7 @@ def check_plot_file(file: Path) -> None:
 
     Raises:
         click.UsageError: The file extension is not supported.
-        CommandError: matplotlib is not installed.
+        CliError: matplotlib is not installed.
     """
     if file.suffix.lower() not in PLOT_FORMATS:
         raise click.UsageError(
@@ -316,7 +316,7 @@ def availability(
         try:
             write_plot(plot_file, compute_curves(spec, decisions, columns), spec.title(), text)
         except OSError as error:
-            raise CommandError(f"cannot write {plot_file}: {error.strerror}") from error
+            raise CliError(f"cannot write {plot_file}: {error.strerror}") from error
         click.echo(f"\nWrote the plot to {plot_file}.")
     if states is not None:
         any_direct = unavailability(graph.node_failure, columns[1].failure_by_node_set[0])

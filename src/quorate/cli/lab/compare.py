@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.errors import CommandError, CommandInterruptedError
+from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.plots import require_matplotlib
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.node.config.config import MAX_MEMBERS
@@ -173,7 +173,7 @@ def compare(
                 real_names, size, directory, lambda text, done, total: progress.update(lambda: text, done, total)
             )
     except (TaskFailedError, RealClusterError) as error:
-        raise CommandError(str(error)) from error
+        raise CliError(str(error)) from error
     except KeyboardInterrupt:
         raise CommandInterruptedError("interrupted; all child processes have been stopped.") from None
     finally:
@@ -204,5 +204,5 @@ def _prepare_directory(output: Path | None) -> Path:
     try:
         output.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise CommandError(f"cannot use {output}: {error.strerror}") from error
+        raise CliError(f"cannot use {output}: {error.strerror}") from error
     return output

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.plots import html_page, inline_svg, render_figure
 from quorate.cli.lab.compare_processes import RealBenchmarkResults
 from quorate.cli.lab.compare_tables import ReportSection, build_sections, format_introduction, variant_titles
@@ -43,7 +43,7 @@ def results_to_json(
 def write_report(
     directory: Path, options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealBenchmarkResults]
 ) -> None:
-    """Write the report, plots and JSON results to `directory`, or raise `CommandError`."""
+    """Write the report, plots and JSON results to `directory`, or raise `CliError`."""
     figures = create_figures(options, simulated)
     sections = build_sections(options, simulated, real)
     plots = {name: render_figure(figure, "svg") for name, figure in figures.items()}
@@ -61,7 +61,7 @@ def write_report(
         (directory / JSON_FILE).write_bytes(results_to_json(options, simulated, real))
         (directory / REPORT_FILE).write_text(html_page("quorate compare", "\n".join(body), STYLE), encoding="utf-8")
     except OSError as error:
-        raise CommandError(f"cannot write to {directory}: {error.strerror}") from error
+        raise CliError(f"cannot write to {directory}: {error.strerror}") from error
 
 
 def _text_to_html(text: str) -> str:

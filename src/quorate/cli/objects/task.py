@@ -10,7 +10,7 @@ import msgspec
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_tasks
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import submit_change
 from quorate.objects.protocol.task_info import TaskInfo
@@ -86,7 +86,7 @@ async def _fetch(endpoints: Endpoints, state: str | None, limit: int, after: str
         try:
             page = await fetch_tasks(address, endpoints.credentials, query, LIST_TIMEOUT_S)
         except AdminRequestError as error:
-            raise CommandError(f"{address} cannot list tasks: {error}") from error
+            raise CliError(f"{address} cannot list tasks: {error}") from error
         tasks, next_id = tasks + page.tasks, page.next
     return tasks, next_id
 
@@ -111,7 +111,7 @@ async def _change(endpoints: Endpoints, action: str, outcome: str, task_ids: Seq
         if as_json:
             _print_json({outcome: done, "problems": problems})
     if problems:
-        raise CommandError("\n".join(f"cannot {action} {task_id}: {text}" for task_id, text in problems.items()))
+        raise CliError("\n".join(f"cannot {action} {task_id}: {text}" for task_id, text in problems.items()))
 
 
 def _to_row(info: TaskInfo) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 from click.decorators import FC
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
 from quorate.common.security.ca import (
     CA_FILE_STEM,
@@ -160,14 +160,14 @@ def _select(ca: CertificateAuthority, known: list[CertificateInfo], target: str)
     """Return the certificates that a holder's name or a file stands for."""
     by_name = [c for c in known if c.identity is not None and target in (c.identity.file_stem, c.identity.name)]
     if len(names := sorted({c.identity.file_stem for c in by_name if c.identity is not None})) > 1:
-        raise CommandError(f"{target} is ambiguous: use {' or '.join(names)}.")
+        raise CliError(f"{target} is ambiguous: use {' or '.join(names)}.")
     path = next((path for path in (Path(target), ca.directory / target) if path.is_file()), None)
     candidates = by_name or ([] if path is None else [describe_certificate(path)])
     if not candidates:
-        raise CommandError(f"{target} is neither a file nor a name in {ca.directory}. See `quorate certs list`.")
+        raise CliError(f"{target} is neither a file nor a name in {ca.directory}. See `quorate certs list`.")
     for certificate in candidates:
         if not ca.has_issued(load_certificate(certificate.path)):
-            raise CommandError(f"{certificate.path} was not issued by the CA in {ca.directory}.")
+            raise CliError(f"{certificate.path} was not issued by the CA in {ca.directory}.")
     return candidates
 
 
@@ -185,7 +185,7 @@ def list_(directory: Path) -> None:
     with _translate_errors(directory):
         certificates, revoked = list_certificates(directory), _revoked_serials(directory)
     if not certificates:
-        raise CommandError(f"{directory} contains no certificates. Start with `quorate certs authority NAME`.")
+        raise CliError(f"{directory} contains no certificates. Start with `quorate certs authority NAME`.")
     now = datetime.datetime.now(datetime.UTC)
     rows = [
         [
@@ -227,8 +227,8 @@ def _translate_errors(directory: Path) -> Iterator[None]:
     try:
         yield
     except (CertificateError, RevocationListError) as error:
-        raise CommandError(str(error)) from error
+        raise CliError(str(error)) from error
     except FileNotFoundError as error:
-        raise CommandError(
+        raise CliError(
             f"{error.filename} does not exist. Create a CA with `quorate certs authority NAME --dir {directory}`."
         ) from error

@@ -6,7 +6,7 @@ import time
 
 import click
 
-from quorate.cli.common.errors import CommandError, UnavailableError
+from quorate.cli.common.errors import CliError, UnavailableError
 from quorate.common.compilation.build import CompilationError, MissingToolsError, build
 from quorate.common.compilation.finder import NODE, SIMULATOR, BuildState, build_state
 
@@ -55,5 +55,5 @@ def compile_(check: bool, simulator: bool) -> None:
     except MissingToolsError as error:
         raise UnavailableError(f"{error}\n{notice}") from error
     except (CompilationError, OSError) as error:
-        raise CommandError(f"{error}\n{notice}") from error
+        raise CliError(f"{error}\n{notice}") from error
     click.echo(f"Compiled in {time.monotonic() - started_s:.0f} s.")

@@ -26,7 +26,7 @@ from quorate.cli.common.endpoints import (
     format_command,
     timeout_option,
 )
-from quorate.cli.common.errors import EXIT_FAILURE, CommandError
+from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.node.config.address import Address, parse_address
@@ -97,9 +97,9 @@ def _format_followers(view: ClusterView, group: int, leadership: Leadership) -> 
 def _query_formed_cluster(endpoints: Endpoints) -> ClusterView:
     view = fetch_cluster_view(endpoints)
     if not view.statuses():
-        raise CommandError("the nodes stopped responding; try again")
+        raise CliError("the nodes stopped responding; try again")
     if not view.group_ids():
-        raise CommandError("the cluster has not formed yet: run `quorate status` to see what its nodes are waiting for")
+        raise CliError("the cluster has not formed yet: run `quorate status` to see what its nodes are waiting for")
     return view
 
 
@@ -183,7 +183,7 @@ async def _transfer_leadership(
             if response is not None:
                 break
         if time.monotonic() >= deadline_s:
-            raise CommandError(
+            raise CliError(
                 f"cannot transfer leadership: {service} still has no leader after {timeout_s:g} s. See `quorate "
                 "status` for details."
             )
@@ -199,7 +199,7 @@ async def _transfer_leadership(
             break
         if time.monotonic() - requested_s >= timeout_s:
             current_state = f"node {after.leader} is the leader" if after is not None else "there is no leader"
-            raise CommandError(
+            raise CliError(
                 f"{service}: {current_state} after {timeout_s:g} s. No data was lost. Check the current leader with "
                 f"`{status_command}`."
             )
@@ -216,7 +216,7 @@ async def _request_transfer(
     """Send a transfer request to `admin`, following redirects. Return `None` if a node knows of no leader.
 
     Raises:
-        CommandError: The request failed, or the nodes disagree about the leader.
+        CliError: The request failed, or the nodes disagree about the leader.
         OutcomeUnknownError: The transfer may have started.
     """
     for _ in range(MAX_REDIRECTS):
@@ -228,7 +228,5 @@ async def _request_transfer(
         try:
             admin = resolve_wildcard(parse_address(response.leader_admin), admin)
         except ValueError as error:
-            raise CommandError(f"{admin} reported an invalid leader address: {error}") from error
-    raise CommandError(
-        f"the nodes disagree about the leader of {body['service']}. Check `{status_command}` and try again."
-    )
+            raise CliError(f"{admin} reported an invalid leader address: {error}") from error
+    raise CliError(f"the nodes disagree about the leader of {body['service']}. Check `{status_command}` and try again.")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.errors import EXIT_FAILURE, CommandError
+from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import format_bytes
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.protocols import strip_quorum_sizes
@@ -70,7 +70,7 @@ def inspect(directory: Path, verify_only: bool) -> None:
         finally:
             disk.close()
     except DataDirInUseError as error:
-        raise CommandError(
+        raise CliError(
             f"{data_dir} is in use by a running node. Stop the node first, so that its log does not change while it "
             "is read."
         ) from error
@@ -78,13 +78,13 @@ def inspect(directory: Path, verify_only: bool) -> None:
         # The reader closed the pipe. Click handles this by exiting quietly.
         raise
     except OSError as error:
-        raise CommandError(f"cannot read {error.filename or data_dir}: {error.strerror}") from error
+        raise CliError(f"cannot read {error.filename or data_dir}: {error.strerror}") from error
     if not is_intact:
         sys.exit(EXIT_FAILURE)
 
 
 def find_wal(directory: Path) -> tuple[Path, str]:
-    """Return the data directory and the name of the WAL directory inside it, or raise `CommandError`."""
+    """Return the data directory and the name of the WAL directory inside it, or raise `CliError`."""
     for data_dir in (directory, directory / "data"):
         if (data_dir / "log").is_dir():
             return data_dir, "log"
@@ -92,10 +92,10 @@ def find_wal(directory: Path) -> tuple[Path, str]:
         absolute = directory.absolute()
         return absolute.parent, absolute.name
     if any(directory.glob("node-*")):
-        raise CommandError(
+        raise CliError(
             f"{directory} is the directory of a whole cluster. Specify one node, such as {directory}/node-0."
         )
-    raise CommandError(
+    raise CliError(
         f"{directory} contains no log. Specify a node's data directory, or a directory with *.segment files."
     )
 

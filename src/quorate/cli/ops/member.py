@@ -13,7 +13,7 @@ import click
 from quorate.cli.common.admin_client import Endpoints, MemberList, MemberStatus, NodeStatus
 from quorate.cli.common.cluster_status import ClusterView, admin_address
 from quorate.cli.common.endpoints import Command, endpoint_option, fetch_cluster_view, format_command, timeout_option
-from quorate.cli.common.errors import CommandError, CommandInterruptedError
+from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
@@ -115,7 +115,7 @@ def list_members(endpoints: Endpoints, as_json: bool) -> None:
     """List the members with their roles and replication lag."""
     view = fetch_cluster_view(endpoints)
     if not view.statuses():
-        raise CommandError("the nodes stopped responding; try again")
+        raise CliError("the nodes stopped responding; try again")
     click.echo(json.dumps(members_to_dict(view), indent=2) if as_json else format_members(view))
 
 
@@ -377,7 +377,7 @@ def _run_change(
     change does not finish.
 
     Raises:
-        CommandError: The change was rejected or did not finish in time.
+        CliError: The change was rejected or did not finish in time.
         OutcomeUnknownError: It is unknown whether the change was committed.
         CommandInterruptedError: The user pressed Ctrl-C.
     """
@@ -416,7 +416,7 @@ def _run_change(
             ) from None
         if members is None:
             reasons = [waiter.describe_pending(), *await waiter.find_service_problems()]
-            raise CommandError(
+            raise CliError(
                 f"the change was committed (version {response.version}) but has not finished after {timeout_s:g} s: "
                 f"{'; '.join(reasons)}. {continuation_hint}"
             )

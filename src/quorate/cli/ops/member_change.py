@@ -25,7 +25,7 @@ from quorate.cli.common.admin_client import (
 from quorate.cli.common.cluster_status import admin_address
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node, format_command
-from quorate.cli.common.errors import CommandError, CommandInterruptedError, OutcomeUnknownError
+from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.node.config.address import Address
 
@@ -51,15 +51,15 @@ async def submit_change(
     find out whether the change was accepted.
 
     Raises:
-        CommandError: The request failed, and nothing was changed.
+        CliError: The request failed, and nothing was changed.
         OutcomeUnknownError: The change may have been made.
     """
     try:
         response = await request_change(address, credentials, path, body, CHANGE_TIMEOUT_S)
     except AccessDeniedError as error:
-        raise CommandError(f"{address}: {error}. Nothing was changed.") from error
+        raise CliError(f"{address}: {error}. Nothing was changed.") from error
     except AdminRequestError as error:
-        raise CommandError(f"request to {address} failed: {error}. Nothing was changed.") from error
+        raise CliError(f"request to {address} failed: {error}. Nothing was changed.") from error
     except ChangeOutcomeUnknownError as error:
         raise OutcomeUnknownError(
             f"the outcome is unknown: {error}. The change may have been committed, or may still be. Check "
@@ -73,19 +73,19 @@ async def submit_change(
 
 
 def check_change_response(response: ChangeResponse, *, dry_run: bool, force: bool, status_command: str) -> None:
-    """Raise `CommandError` if the change was rejected, or would be rejected without --dry-run."""
+    """Raise `CliError` if the change was rejected, or would be rejected without --dry-run."""
     unchanged = "" if dry_run else " Nothing was changed."
     if response.problem is not None:
         hint = "" if f"`{status_command}`" in response.problem else f" See `{status_command}` for the current state."
-        raise CommandError(f"{_as_sentence(response.problem)}{unchanged}{hint}")
+        raise CliError(f"{_as_sentence(response.problem)}{unchanged}{hint}")
     if response.danger is not None:
         if not force:
-            raise CommandError(f"{_as_sentence(response.danger)}{unchanged} To proceed anyway, use --force.")
+            raise CliError(f"{_as_sentence(response.danger)}{unchanged} To proceed anyway, use --force.")
         click.echo(f"forced: {response.danger}")
     if dry_run:
         click.echo("dry run: nothing was changed")
     elif not response.done:
-        raise CommandError(
+        raise CliError(
             f"the node did not make the change and gave no reason. See `{status_command}` for the current state."
         )
 
@@ -105,7 +105,7 @@ async def change_members(
         The node's admin address, its status before the change, and its response.
 
     Raises:
-        CommandError: No node responded, or the change was rejected.
+        CliError: No node responded, or the change was rejected.
         OutcomeUnknownError: The change may have been committed.
         CommandInterruptedError: The user pressed Ctrl-C before the response arrived.
     """
@@ -142,7 +142,7 @@ async def _wait_for_drain(
     with ProgressDisplay(sys.stderr) as progress:
         while remaining := response.replicas_to_drain:
             if loop.time() >= deadline_s:
-                raise CommandError(f"{remaining} replicas have not moved yet. {hint}")
+                raise CliError(f"{remaining} replicas have not moved yet. {hint}")
             progress.update(lambda: "moving replicas to other nodes", max(total - remaining, 0), total)
             try:
                 await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
@@ -152,7 +152,7 @@ async def _wait_for_drain(
             if response.replicas_to_drain < remaining:
                 deadline_s = loop.time() + timeout_s
     if not response.done and (reason := response.problem or response.danger) is not None:
-        raise CommandError(f"{_as_sentence(reason)} {hint}")
+        raise CliError(f"{_as_sentence(reason)} {hint}")
     return response
 
 

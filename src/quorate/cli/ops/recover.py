@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import read_template
 from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
@@ -161,23 +161,23 @@ def find_data_dir(directory: Path) -> Path:
     """Return `directory` if it is a data directory, or its `data` subdirectory for a node of `quorate up`.
 
     Raises:
-        CommandError: Neither is a data directory.
+        CliError: Neither is a data directory.
     """
     for candidate in (directory, directory / "data"):
         if any((candidate / name).exists() for name in ("identity.json", "unfinished.json")):
             return candidate
     quarantined = sorted(directory.glob("damaged-*"))
     if quarantined:
-        raise CommandError(
+        raise CliError(
             f"{directory} contains no state: its node quarantined the data as corrupt. Check whether that data is "
             f"readable: quorate recover --data {quarantined[-1]}"
         )
-    raise CommandError(f"{directory} is not a node's data directory. Specify one that contains identity.json and log/.")
+    raise CliError(f"{directory} is not a node's data directory. Specify one that contains identity.json and log/.")
 
 
 @contextmanager
 def _open_disk(directory: Path) -> Iterator[PosixDisk]:
-    """Open and lock a data directory, and convert storage errors inside the block to `CommandError`."""
+    """Open and lock a data directory, and convert storage errors inside the block to `CliError`."""
     from quorate.node.disaster_recovery import RecoveryError
     from quorate.storage.datadir.metadata import CorruptIdentityError, IdentityMismatchError
     from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
@@ -194,19 +194,19 @@ def _open_disk(directory: Path) -> Iterator[PosixDisk]:
                 stack.enter_context(closing(PosixDisk(directory.absolute().parent)))
             yield stack.enter_context(closing(PosixDisk(directory)))
     except DataDirInUseError as error:
-        raise CommandError(
+        raise CliError(
             f"{directory} is in use by a running node; nothing was changed. Stop the node first. If it can still "
             "reach a majority, recovery is not needed."
         ) from error
     except (RecoveryError, CorruptWalError, CorruptSnapshotError, CorruptIdentityError, MissingSnapshotError) as error:
-        raise CommandError(
+        raise CliError(
             f"{directory} cannot be recovered: {error}. Nothing was changed. Use another survivor's data directory, "
             "or a backup: quorate recover --from-backup FILE --data EMPTY-DIR --node ID --peer HOST:PORT"
         ) from error
     except IdentityMismatchError as error:
-        raise CommandError(f"{directory}: {error}. Nothing was changed.") from error
+        raise CliError(f"{directory}: {error}. Nothing was changed.") from error
     except (WalSyncError, OSError) as error:
-        raise CommandError(f"{directory} cannot be used: {error}") from error
+        raise CliError(f"{directory} cannot be used: {error}") from error
 
 
 def describe_source(source: RecoverySource, directory: Path) -> str:

@@ -19,7 +19,7 @@ from quorate.cli.common.admin_client import (
     fetch_services,
 )
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
-from quorate.cli.common.errors import CommandError, CommandInterruptedError
+from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import POLL_INTERVAL_S, check_change_response, submit_change
@@ -132,25 +132,25 @@ def disable(name: str, yes: bool, timeout_s: float, endpoints: Endpoints, as_jso
 
 
 async def _find_services(endpoints: Endpoints) -> tuple[Address, dict[str, ServiceStatus]]:
-    """Return the admin address of the first node that responds, and its list of services. Raises `CommandError`."""
+    """Return the admin address of the first node that responds, and its list of services. Raises `CliError`."""
     address, status = await find_node(endpoints)
     if status.state != "member":
-        raise CommandError(f"node {status.node} is still {status.state}. Try again, or choose another with --endpoint.")
+        raise CliError(f"node {status.node} is still {status.state}. Try again, or choose another with --endpoint.")
     try:
         return address, await fetch_services(address, endpoints.credentials, LIST_TIMEOUT_S)
     except UnknownRouteError as error:
-        raise CommandError(
+        raise CliError(
             f"node {status.node} runs a release that is too old for `quorate service`. Upgrade every member first."
         ) from error
     except AdminRequestError as error:
-        raise CommandError(f"request to {address} failed: {error}") from error
+        raise CliError(f"request to {address} failed: {error}") from error
 
 
 async def _find_service(endpoints: Endpoints, name: str) -> tuple[Address, dict[str, ServiceStatus]]:
     """Like `_find_services`, but also check that the cluster knows the service."""
     address, services = await _find_services(endpoints)
     if name not in services:
-        raise CommandError(f"unknown service {name!r}: expected one of {', '.join(services)}")
+        raise CliError(f"unknown service {name!r}: expected one of {', '.join(services)}")
     return address, services
 
 
@@ -186,7 +186,7 @@ def _run_change(
 
 
 async def _wait(address: Address, endpoints: Endpoints, name: str, enabled: bool, timeout_s: float) -> ServiceStatus:
-    """Wait until every member serves the service, or until no reachable member runs it. Raises `CommandError`."""
+    """Wait until every member serves the service, or until no reachable member runs it. Raises `CliError`."""
     loop = asyncio.get_running_loop()
     deadline_s, final_states = loop.time() + timeout_s, ("serving",) if enabled else ("stopped", "unknown")
     with ProgressDisplay(sys.stderr) as progress:
@@ -199,9 +199,9 @@ async def _wait(address: Address, endpoints: Endpoints, name: str, enabled: bool
                 # A service that the node does not know is listed only while it is enabled.
                 status = services.get(name, ServiceStatus(name, False, None, None, ()))
                 if status.enabled != enabled:
-                    raise CommandError(f"another operator has {'disabled' if enabled else 'enabled'} {name} again")
+                    raise CliError(f"another operator has {'disabled' if enabled else 'enabled'} {name} again")
                 if enabled and (problems := status.problems()):
-                    raise CommandError(f"{name} is enabled, but {'; '.join(problems)}")
+                    raise CliError(f"{name} is enabled, but {'; '.join(problems)}")
                 late = [member for member in status.members if member.state not in final_states]
                 if not late:
                     return status
@@ -210,7 +210,7 @@ async def _wait(address: Address, endpoints: Endpoints, name: str, enabled: bool
                 )
                 progress.update(pending.__str__, len(status.members) - len(late), len(status.members))
             if loop.time() >= deadline_s:
-                raise CommandError(
+                raise CliError(
                     f"the change is committed but has not finished after {timeout_s:g} s: {pending}. Check the logs of "
                     f"the nodes, and follow it with `{format_command('service list', endpoints)}`."
                 )

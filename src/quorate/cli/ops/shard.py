@@ -22,7 +22,7 @@ from quorate.cli.common.admin_client import (
 )
 from quorate.cli.common.cluster_status import admin_addresses
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
-from quorate.cli.common.errors import CommandError, CommandInterruptedError
+from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
@@ -82,7 +82,7 @@ class ShardAdmin:
         self._list_command = format_command("shard list", endpoints)
 
     async def connect(self) -> ShardList:
-        """Find the members and return the current listing. Raises `CommandError`."""
+        """Find the members and return the current listing. Raises `CliError`."""
         address, status = await find_node(self._endpoints)
         others = [other for other in admin_addresses(status).values() if other is not None]
         self._addresses = [*dict.fromkeys([address, *self._addresses, *others])]
@@ -92,7 +92,7 @@ class ShardAdmin:
         """Return the listing of the first member that has one, and prefer that member next time.
 
         Raises:
-            CommandError: No member responded with a listing.
+            CliError: No member responded with a listing.
         """
         problems = []
         for address in [*self._addresses]:
@@ -105,10 +105,10 @@ class ShardAdmin:
             else:
                 self._addresses.sort(key=lambda other: other != address)
                 return listing
-        raise CommandError(f"cannot list the shards: {problems[0]}.")
+        raise CliError(f"cannot list the shards: {problems[0]}.")
 
     async def request(self, change: str, body: Mapping[str, object]) -> None:
-        """Start a change. Raises `CommandError` if it is rejected, or if its outcome is unknown."""
+        """Start a change. Raises `CliError` if it is rejected, or if its outcome is unknown."""
         address, credentials = self._addresses[0], self._endpoints.credentials
         response = await submit_change(address, credentials, f"/shards/{change}", body, self._list_command)
         check_change_response(
@@ -116,21 +116,21 @@ class ShardAdmin:
         )
 
     async def wait(self, check: ProgressCheck, timeout_s: float) -> ShardList:
-        """Show the progress of a change until it has finished. Raises `CommandError` on timeout."""
+        """Show the progress of a change until it has finished. Raises `CliError` on timeout."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         with ProgressDisplay(sys.stderr) as progress:
             while True:
                 try:
                     listing = await self.fetch()
-                except CommandError as error:
+                except CliError as error:
                     remaining = Remaining(error.message.rstrip("."))
                 else:
                     if (unfinished := check(listing)) is None:
                         return listing
                     remaining = unfinished._replace(text="; ".join([unfinished.text, *_obstacles(listing)]))
                 if loop.time() >= deadline_s:
-                    raise CommandError(
+                    raise CliError(
                         f"the change has not finished after {timeout_s:g} s: {remaining.text}. It continues in the "
                         f"background. Follow it with `{self._list_command}`."
                     )
@@ -147,9 +147,9 @@ class ShardAdmin:
             try:
                 await self.request("reshard", {"shards": shard_count, "replicas": replica_count})
                 return
-            except CommandError:
+            except CliError:
                 # Another command may have started the same reshard since `listing` was fetched.
-                with suppress(CommandError):
+                with suppress(CliError):
                     listing = await self.fetch()
                 if not is_started(listing):
                     raise
@@ -361,7 +361,7 @@ def move(number: int, source: int, target: int, no_wait: bool, timeout_s: float,
         if moved is None or target not in moved.replicas:
             obstacle = next((node.obstacle for node in listing.nodes if node.node == target), None)
             reason = obstacle or "failed or was full, or another change replaced the move: check its log and try again"
-            raise CommandError(f"the move was abandoned, because node {target} {reason}.")
+            raise CliError(f"the move was abandoned, because node {target} {reason}.")
         return Remaining(f"copying shard {number} to node {target}") if moved.adding or moved.removing else None
 
     _run_change(

@@ -18,7 +18,7 @@ import click
 
 from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, fetch_backup
 from quorate.cli.common.endpoints import endpoint_option, find_node
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops.config_template import NodeSpec, default_template, read_template, render_node_config, start_command
@@ -86,13 +86,13 @@ def snapshot() -> None:
 
 @contextmanager
 def _temporary_copy(url: str) -> Iterator[Path]:
-    """Yield a private path for a copy of an S3 object, and report the errors of the block as `CommandError`."""
+    """Yield a private path for a copy of an S3 object, and report the errors of the block as `CliError`."""
     with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
         path = Path(directory, Path(url).name)
         try:
             yield path
         except S3Error as error:
-            raise CommandError(str(error)) from error
+            raise CliError(str(error)) from error
 
 
 @contextmanager
@@ -106,8 +106,8 @@ def _local_file(location: str, s3_endpoint: str) -> Iterator[Path]:
             S3Client(s3_endpoint).download(location, path)
         try:
             yield path
-        except CommandError as error:
-            raise CommandError(str(error).replace(str(path), location)) from error
+        except CliError as error:
+            raise CliError(str(error).replace(str(path), location)) from error
 
 
 # --- save ------------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ def save(location: str, force: bool, s3_endpoint: str, endpoints: Endpoints) -> 
         with _temporary_copy(location) as path:
             client = S3Client(s3_endpoint)
             if not force and client.exists(location):
-                raise CommandError(f"{location} already exists. Choose another name, or overwrite it with --force.")
+                raise CliError(f"{location} already exists. Choose another name, or overwrite it with --force.")
             info = _save_file(path, False, endpoints)
             with spinner(sys.stderr, f"uploading {location} ..."):
                 client.upload(path, location)
@@ -149,7 +149,7 @@ def _save_file(file: Path, force: bool, endpoints: Endpoints) -> BackupInfo:
     from quorate.storage.backup import BackupReceiver, CorruptBackupError
 
     if file.exists() and not force:
-        raise CommandError(f"{file} already exists. Choose another name, or overwrite it with --force.")
+        raise CliError(f"{file} already exists. Choose another name, or overwrite it with --force.")
     target = file.with_name(f"{file.name}.new") if file.exists() else file
     try:
         if target != file:
@@ -164,12 +164,12 @@ def _save_file(file: Path, force: bool, endpoints: Endpoints) -> BackupInfo:
             target.replace(file)
             sync_directory(file.parent)
     except CorruptBackupError as error:
-        raise CommandError(
+        raise CliError(
             f"the backup is incomplete or corrupt ({error.reason}); nothing was saved. Check the node's log, and try "
             "again or use another node with --endpoint."
         ) from error
     except OSError as error:
-        raise CommandError(f"cannot write {error.filename or file}: {error.strerror}") from error
+        raise CliError(f"cannot write {error.filename or file}: {error.strerror}") from error
     return info
 
 
@@ -196,9 +196,9 @@ async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> No
     try:
         await fetch_backup(admin, endpoints.credentials, NODE_CHECK_INTERVAL_S, on_data)
     except AccessDeniedError as error:
-        raise CommandError(f"{admin}: {error}") from error
+        raise CliError(f"{admin}: {error}") from error
     except AdminRequestError as error:
-        raise CommandError(
+        raise CliError(
             f"node {status.node} ({admin}) did not send a complete backup: {receiver.failure_reason() or error}; "
             "nothing was saved. Try again, or use another node with --endpoint."
         ) from error
@@ -258,7 +258,7 @@ def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
     """Verify the checksums of a backup and load every snapshot in it.
 
     Raises:
-        CommandError: The file is unreadable or corrupt.
+        CliError: The file is unreadable or corrupt.
         UnknownFormatError: This release does not support the file's format.
     """
     from quorate.node.disaster_recovery import RecoveryError, inspect_backup
@@ -268,11 +268,11 @@ def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
         with spinner(sys.stderr, f"verifying {file} ..."):
             return inspect(file), inspect_backup(file)
     except RecoveryError as error:
-        raise CommandError(f"{file}: {error}. It cannot be restored; use another backup.") from error
+        raise CliError(f"{file}: {error}. It cannot be restored; use another backup.") from error
     except CorruptBackupError as error:
-        raise CommandError(f"{error}. It cannot be restored; use another backup.") from error
+        raise CliError(f"{error}. It cannot be restored; use another backup.") from error
     except OSError as error:
-        raise CommandError(f"cannot read {file}: {error.strerror}") from error
+        raise CliError(f"cannot read {file}: {error.strerror}") from error
 
 
 def backup_to_dict(info: BackupInfo) -> dict[str, object]:
@@ -436,7 +436,7 @@ def restore(
 
 
 def require_empty_target(data_dir: Path) -> None:
-    """Raise `CommandError` if the directory has other files, such as ZooKeeper's own, which a rollback needs.
+    """Raise `CliError` if the directory has other files, such as ZooKeeper's own, which a rollback needs.
 
     The files of an earlier or interrupted restore are left for `run_restore` to check.
     """
@@ -445,7 +445,7 @@ def require_empty_target(data_dir: Path) -> None:
 
     names = {path.name for path in data_dir.glob("*")} - {LOCK_FILE_NAME, "lost+found"}
     if names and STAGING_DIR not in names:
-        raise CommandError(f"{data_dir} is not empty: it contains {min(names)}. Choose a new or empty directory.")
+        raise CliError(f"{data_dir} is not empty: it contains {min(names)}. Choose a new or empty directory.")
 
 
 def run_restore(
@@ -461,7 +461,7 @@ def run_restore(
     `file` is the local copy of `location`.
 
     Raises:
-        CommandError: The data directory is in use, is not empty, or cannot be written.
+        CliError: The data directory is in use, is not empty, or cannot be written.
     """
     from quorate.node.disaster_recovery import (
         RecoveryError,
@@ -488,13 +488,13 @@ def run_restore(
                 reason = f"restored from the {source.kind} {file.name}"
                 recovery = asyncio.run(restore_store(disk, source.service, source.store, options, reason))
     except DataDirInUseError as error:
-        raise CommandError(f"{data_dir} is in use by a running node. Choose a new or empty directory.") from error
+        raise CliError(f"{data_dir} is in use by a running node. Choose a new or empty directory.") from error
     except DataDirNotEmptyError as error:
-        raise CommandError(f"{data_dir}: {error}. Choose a new or empty directory.") from error
+        raise CliError(f"{data_dir}: {error}. Choose a new or empty directory.") from error
     except (RecoveryError, CorruptBackupError, CorruptIdentityError, IdentityMismatchError) as error:
-        raise CommandError(f"{data_dir}: {error}") from error
+        raise CliError(f"{data_dir}: {error}") from error
     except OSError as error:
-        raise CommandError(f"cannot restore to {error.filename or data_dir}: {error.strerror or error}") from error
+        raise CliError(f"cannot restore to {error.filename or data_dir}: {error.strerror or error}") from error
     bump = describe_bump(recovery.services, options.revision_bump)
     return f"restored {location} to {data_dir}\n\n{bump}{format_next_steps(recovery, data_dir, template)}"
 

@@ -37,7 +37,7 @@ from quorate.cli.common.cluster_status import (
 )
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE, OPERATORS_FILE, read_tokens
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.ports import BasePorts
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.console import link_for_output
@@ -79,7 +79,7 @@ def build_node_config(
     """Build the configuration of one node. `settings` holds the user's overrides, keyed by dotted name.
 
     Raises:
-        CommandError: An override is invalid.
+        CliError: An override is invalid.
     """
     base_settings = {
         "cluster": metadata.cluster,
@@ -99,7 +99,7 @@ def build_node_config(
     try:
         return make_config(base_settings, settings, source="--set")
     except ConfigError as error:
-        raise CommandError(str(error)) from error
+        raise CliError(str(error)) from error
 
 
 def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: FormationTracker) -> NodeLaunchSpec:
@@ -319,7 +319,7 @@ async def _reshard(endpoints: Endpoints, shard_count: int) -> None:
                 print_line(f"Resharding from {len(listing.shards)} to {shard_count} shards ...")
             await admin.wait(reshard_progress, math.inf)
             return
-        except CommandError as error:
+        except CliError as error:
             if loop.time() >= warn_at_s:
                 print_line(f"Cannot reshard yet, still trying: {error.message}")
                 warn_at_s = loop.time() + LEADER_WARNING_DELAY_S

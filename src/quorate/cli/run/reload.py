@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from subprocess import DEVNULL
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.run.local_cluster import print_line
 
 POLL_INTERVAL_MS = 500
@@ -30,9 +30,9 @@ class CodeWatcher:
     """Waits until the user's code has changed to a version that loads."""
 
     def __init__(self, file: Path) -> None:
-        """Raises `CommandError` if watchfiles is not installed."""
+        """Raises `CliError` if watchfiles is not installed."""
         if importlib.util.find_spec("watchfiles") is None:
-            raise CommandError("--reload needs watchfiles: pip install 'quorate-cluster[reload]'")
+            raise CliError("--reload needs watchfiles: pip install 'quorate-cluster[reload]'")
         self._file = file.absolute()
         self._files = {self._file}
         self._has_error = False

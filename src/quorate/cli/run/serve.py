@@ -26,7 +26,7 @@ from quorate.cli.common.cluster_dir import (
     remove_cluster,
     save_classes,
 )
-from quorate.cli.common.errors import EXIT_FAILURE, CommandError, InvalidConfigError
+from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
@@ -231,7 +231,7 @@ def _run_reloaded(run: Callable[[], bool], watcher: CodeWatcher) -> bool:
             return run()
         except ReloadRequested:
             continue
-        except CommandError as error:
+        except CliError as error:
             print_line(f"{error.message}\nThe nodes are stopped. Waiting for the next change.")
         asyncio.run(watcher.wait_for_new_code())
 
@@ -263,7 +263,7 @@ def _load_single_node_config(
         schema = _load_schema(file)
         settings.data.mkdir(0o700, parents=True, exist_ok=True)
         _check_schema_compatibility(file, settings.data, schema, "Or go back to the previous version of the code.")
-    except CommandError as error:
+    except CliError as error:
         raise InvalidConfigError(error.message) from error
     return settings
 
@@ -283,7 +283,7 @@ def _config_overrides(config: Path, file: Path, variables: Mapping[str, str]) ->
 
 
 def _load_schema(file: Path) -> Schema:
-    """Return the schema of the classes in `file`, or raise `CommandError`.
+    """Return the schema of the classes in `file`, or raise `CliError`.
 
     The file is loaded in a subprocess, because it can run arbitrary code.
     """
@@ -300,14 +300,14 @@ def _load_schema(file: Path) -> Schema:
     if process.returncode == 0 and stdout:
         return parse_schema(stdout)
     # Show all of stderr, including anything that the user's file printed.
-    raise CommandError(stderr.strip() or f"{file} exited with code {process.returncode} while loading")
+    raise CliError(stderr.strip() or f"{file} exited with code {process.returncode} while loading")
 
 
 def _check_schema_compatibility(file: Path, data: Path, schema: Schema, alternative: str) -> None:
     """Check `schema` against the one that the stored objects were written with, and then save it.
 
     Raises:
-        CommandError: The schemas are incompatible. The message ends with `alternative`.
+        CliError: The schemas are incompatible. The message ends with `alternative`.
     """
     saved_json = load_classes(data)
     if saved_json is not None:
@@ -327,7 +327,7 @@ def _check_schema_compatibility(file: Path, data: Path, schema: Schema, alternat
                 problems[type_name] = f"{problems[type_name].rstrip()}\n  For example: {reason}\n"
         if problems:
             lines = [f"{file} is incompatible with the objects stored in {data}:", *problems.values(), alternative]
-            raise CommandError("\n".join(lines))
+            raise CliError("\n".join(lines))
         if removed := [
             class_schema.name for name, class_schema in saved_schema.classes.items() if name not in schema.classes
         ]:

@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError, Message
 
 from quorate.client.etcd.auth import Authenticator, is_token_error
 from quorate.client.etcd.errors import (
-    ClientClosed,
+    EtcdClientClosed,
     EtcdClientError,
     NotExecuted,
     OutcomeUnknown,
@@ -448,7 +448,7 @@ class EtcdClient:
                 f"{operation}: no connection within {self._timeout_s:g} s: {self._disconnect_reason}"
             ) from None
         if self._closed or self._connection is None:
-            raise ClientClosed(f"{operation}: the client is closed")
+            raise EtcdClientClosed(f"{operation}: the client is closed")
         return self._connection
 
     def _fail_over_current(self, reason: str) -> None:
@@ -569,4 +569,4 @@ def _rotate_randomly(members: Sequence[tuple[str, int]], random: RandomSource) -
     return [*members[start:], *members[:start]]
 
 
-__all__ = ["ClientClosed", "EtcdClient", "EtcdClientError", "NotExecuted", "OutcomeUnknown", "Watch"]
+__all__ = ["EtcdClient", "EtcdClientClosed", "EtcdClientError", "NotExecuted", "OutcomeUnknown", "Watch"]

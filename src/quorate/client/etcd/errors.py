@@ -4,7 +4,7 @@
 EtcdClientError
   NotExecuted       the request was not executed and never will be
     Unavailable     no server was reachable, or the server had no leader or was overloaded
-    ClientClosed    the client is closed
+    EtcdClientClosed    the client is closed
     Rejected        the server rejected the request with a message that etcd does not define
   OutcomeUnknown    the request may have been executed, or may still be
 ```
@@ -46,7 +46,7 @@ class Unavailable(NotExecuted, errors.Unavailable):
     """The request was not executed because of an outage. It can be retried."""
 
 
-class ClientClosed(NotExecuted, errors.ClientClosed):
+class EtcdClientClosed(NotExecuted, errors.ClientClosed):
     """The client was closed before the request was sent."""
 
     @property

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from quorate.client.etcd.auth import Authenticator, may_be_token_error
-from quorate.client.etcd.errors import ClientClosed
+from quorate.client.etcd.errors import EtcdClientClosed
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd import copying
@@ -125,9 +125,9 @@ class WatchStream:
         self._closed = False
 
     def add(self, request: WatchCreateRequest) -> Watch:
-        """Create a watch. Raises `ClientClosed` if the client is closed."""
+        """Create a watch. Raises `EtcdClientClosed` if the client is closed."""
         if self._closed:
-            raise ClientClosed("the client is closed")
+            raise EtcdClientClosed("the client is closed")
         # Copy the request. This also converts a message of the `protobuf` package to our own class.
         watch = Watch(self, WatchCreateRequest.FromString(request.SerializeToString()))
         self._last_watch_id += 1

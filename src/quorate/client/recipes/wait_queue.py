@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import ClientClosed, EtcdClientError
+from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import prefix_range_end
@@ -219,7 +219,7 @@ class Claim:
                 # The response can overtake the watch event of another client's deletion.
                 self.is_lost |= is_first_attempt and not response.deleted and self.session.is_live
                 return
-            except ClientClosed:
+            except EtcdClientClosed:
                 return
             except EtcdClientError as error:
                 is_first_attempt = False

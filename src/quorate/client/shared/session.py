@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 from quorate.client.concurrency.task_group import BackgroundTasks
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import ClientClosed, EtcdClientError, NotExecuted, OutcomeUnknown, Unavailable
+from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError, NotExecuted, OutcomeUnknown, Unavailable
 from quorate.client.shared.exactly_once import ExactlyOnceCommitter, SessionEnded
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.watch_recovery import read_with_retries, wait_for_deletions
@@ -339,7 +339,7 @@ class SessionPool:
             if not self._is_closed:
                 return session
             await session.close()
-        raise ClientClosed("the client is closed")
+        raise EtcdClientClosed("the client is closed")
 
     async def close(self) -> None:
         """Close all sessions and reject new ones.

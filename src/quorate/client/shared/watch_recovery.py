@@ -14,7 +14,7 @@ from logging import INFO, WARNING, getLogger
 from typing import Final, Self
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import ClientClosed, EtcdClientError
+from quorate.client.etcd.errors import EtcdClientClosed, EtcdClientError
 from quorate.client.shared.values import decode_key
 from quorate.errors import Compacted
 from quorate.net.wire.etcd.etcd_pb2 import (
@@ -33,12 +33,12 @@ async def read_with_retries(etcd: EtcdClient, request: RangeRequest) -> RangeRes
     """Repeat a read until it succeeds.
 
     Raises:
-        ClientClosed: The client was closed.
+        EtcdClientClosed: The client was closed.
     """
     while True:
         try:
             return await etcd.range(request)
-        except ClientClosed:
+        except EtcdClientClosed:
             raise
         except EtcdClientError as error:
             LOG.log(INFO if error.is_transient else WARNING, "cannot read %s: %s", decode_key(request.key), error)
@@ -138,6 +138,6 @@ class CheckedWatch:
         # A follower that lags also reports an older revision.  Only a linearizable read tells the two apart.
         try:
             response = await read_with_retries(self._etcd, RangeRequest(key=self._watch.request.key, count_only=True))
-        except ClientClosed:
+        except EtcdClientClosed:
             raise StopAsyncIteration from None
         return response.header.revision < self._revision

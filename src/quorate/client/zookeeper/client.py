@@ -23,11 +23,11 @@ from typing import Final
 
 from quorate.client.zookeeper.connection import PendingRequest, ZooKeeperConnection
 from quorate.client.zookeeper.errors import (
-    ClientClosed,
     ConnectionLoss,
     MultiFailed,
     NoNode,
     SessionExpired,
+    ZooKeeperClientClosed,
     ZooKeeperError,
     error_for,
 )
@@ -119,9 +119,9 @@ class ZooKeeperTransaction:
 class ZooKeeperClient:
     """An asyncio client that holds one ZooKeeper session and resumes it after a lost connection.
 
-    Every request can raise `ConnectionLoss`, `SessionExpired`, `ClientClosed` or `NoAuth`, in addition to the errors
-    that its docstring lists. A `version` of -1 matches any version. A watch callback is called once, on the event loop,
-    with a `WatchEvent`.
+    Every request can raise `ConnectionLoss`, `SessionExpired`, `ZooKeeperClientClosed` or `NoAuth`, in addition to the
+    errors that its docstring lists. A `version` of -1 matches any version. A watch callback is called once, on the
+    event loop, with a `WatchEvent`.
 
     Args:
         hosts: The `"host:port"` of one or more servers.
@@ -208,13 +208,13 @@ class ZooKeeperClient:
 
         Raises:
             SessionExpired: The session expired first.
-            ClientClosed: The client was closed first.
+            ZooKeeperClientClosed: The client was closed first.
         """
         while self.state not in states:
             if self.state is SessionState.EXPIRED:
                 raise SessionExpired(f"session 0x{self.session_id:x}")
             if self.state is SessionState.CLOSED:
-                raise ClientClosed("the client is closed")
+                raise ZooKeeperClientClosed("the client is closed")
             await self._state_changed.wait()
         return self.state
 
@@ -239,7 +239,7 @@ class ZooKeeperClient:
 
     def abandon(self) -> None:
         """Stop the client immediately without notifying the server. The session remains until it expires."""
-        self._terminate(SessionState.CLOSED, ClientClosed("the client was closed"))
+        self._terminate(SessionState.CLOSED, ZooKeeperClientClosed("the client was closed"))
         if self._connection is not None:
             self._connection.abort("the client was closed")
         if self._task is not None:
@@ -475,7 +475,7 @@ class ZooKeeperClient:
         if self.state is SessionState.EXPIRED:
             request.on_loss(SessionExpired(f"session 0x{self.session_id:x}"))
         elif self.state is SessionState.CLOSED:
-            request.on_loss(ClientClosed("the client is closed"))
+            request.on_loss(ZooKeeperClientClosed("the client is closed"))
         elif self.state is SessionState.CONNECTED and self._connection is not None:
             self._connection.send(request, self._next_xid())
         else:
@@ -512,7 +512,7 @@ class ZooKeeperClient:
     def _on_run_done(self, task: asyncio.Task[None]) -> None:
         """Report a crash of the connection loop, and fail the waiting calls so that they do not hang."""
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._terminate(SessionState.CLOSED, ClientClosed(f"the client failed: {error!r}"))
+            self._terminate(SessionState.CLOSED, ZooKeeperClientClosed(f"the client failed: {error!r}"))
             task.get_loop().call_exception_handler({"message": "ZooKeeper client failed", "exception": error})
 
     def _connect_timeout_s(self, disconnected_s: float) -> float:

@@ -25,7 +25,7 @@ class ZooKeeperError(Exception):
     code: int = 0
 
 
-class ClientClosed(ZooKeeperError):
+class ZooKeeperClientClosed(ZooKeeperError):
     """The client was closed."""
 
 

@@ -19,12 +19,12 @@ from quorate.client.shared.session import CLOCK_MARGIN
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.errors import (
-    ClientClosed,
     ConnectionLoss,
     NoAuth,
     NodeExists,
     NoNode,
     SessionExpired,
+    ZooKeeperClientClosed,
     ZooKeeperError,
     translate_errors,
 )
@@ -175,7 +175,7 @@ class AsyncZnodeLock:
         while not self._is_lost:
             try:
                 self._is_lost = not await self._wait_for_change(self._node_name)
-            except (SessionExpired, ClientClosed):
+            except (SessionExpired, ZooKeeperClientClosed):
                 self._is_lost = True
             except ZooKeeperError:
                 await asyncio.sleep(RETRY_DELAY_S)

@@ -36,7 +36,7 @@ from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknownError
 from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.state import Command, Failure, encode
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 
 C = TypeVar("C", bound="Component")
 
@@ -120,7 +120,7 @@ class _ReadBatch:
 class Backend:
     """One node's store, group, settings and components, with the operations to write and to read consistently."""
 
-    def __init__(self, store: Store, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
+    def __init__(self, store: ConsulStore, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
         self.store: Final = store
         self.group: Final = group
         self.config: Final = config

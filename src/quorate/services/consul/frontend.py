@@ -25,7 +25,7 @@ from quorate.services.consul.dns.service import DnsService
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store.restore import ResumeProbes
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 
 KEEP_ALIVE_S: Final = 120.0
 """This is longer than the 90 s for which Go's clients keep an idle connection."""
@@ -36,7 +36,7 @@ DRAIN_TIMEOUT_S: Final = 1.0
 class ConsulFrontend:
     """Serves the Consul API on one node. Implements `Frontend` and `OutboundResumer`."""
 
-    def __init__(self, store: Store, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
+    def __init__(self, store: ConsulStore, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
         self.backend: Final = Backend(store, group, config, settings)
         backend = self.backend
         self._queries = BlockingQueries(backend)

@@ -8,13 +8,13 @@ from quorate.services.api import Service
 from quorate.services.config import ServiceContext
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.frontend import ConsulFrontend
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 
 
 def create_service(config: ConsulConfig, context: ServiceContext | None = None) -> Service:
     """Return the Consul service for one node."""
-    return Service("consul", Store, partial(ConsulFrontend, settings=config))
+    return Service("consul", ConsulStore, partial(ConsulFrontend, settings=config))
 
 
-def create_store() -> Store:
-    return Store()
+def create_store() -> ConsulStore:
+    return ConsulStore()

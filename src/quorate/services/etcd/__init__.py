@@ -26,7 +26,8 @@ One put takes this path:
    validates the request, and turns it into a command by prefixing an opcode.
 2. `pipeline.write_queue.WriteQueue` collects the commands of one event loop iteration, and submits them to the
    consensus group as a batch. A follower's group forwards the batch to the leader.
-3. Once a quorum has the batch in its log, every node calls `store.store.Store.apply`, which adds a version of the key
+3. Once a quorum has the batch in its log, every node calls `store.store.EtcdStore.apply`, which adds a version of the
+key
    to the `mvcc` keyspace at the next revision.
 4. The group calls `EtcdFrontend.on_applied`. On the node that received the request, the write queue responds to the
    client with the new revision.

@@ -52,7 +52,7 @@ from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.lazy_response import TxnResult
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import CompactedError, Store
+from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from quorate.services.etcd.watch import WatchManager
 from quorate.services.etcd.watch.range_index import SINGLE_KEY, prefix_end
 
@@ -107,7 +107,7 @@ class EtcdBrowser:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         revision_times: RevisionTimes,
         watch_manager: WatchManager,
         propose: Callable[[bytes, Proposal], None],

@@ -50,7 +50,7 @@ from quorate.services.etcd.rpc.observer_interceptor import restrict_observers
 from quorate.services.etcd.rpc.require_leader import RequireLeaderInterceptor
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import WatchManager
 
 MAX_STREAMS: Final = 10_000
@@ -76,7 +76,7 @@ class EtcdFrontend:
     """
 
     def __init__(
-        self, store: Store, group: Group, config: FrontendConfig, options: EtcdConfig, tokens: TokenProvider
+        self, store: EtcdStore, group: Group, config: FrontendConfig, options: EtcdConfig, tokens: TokenProvider
     ) -> None:
         self._store = store
         self._config = config

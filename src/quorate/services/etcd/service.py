@@ -11,9 +11,9 @@ from quorate.services.config import ServiceContext
 from quorate.services.etcd.auth.tokens import SimpleTokens, TokenProvider
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
-TokenProviderFactory: TypeAlias = Callable[[Store, Group], TokenProvider]
+TokenProviderFactory: TypeAlias = Callable[[EtcdStore, Group], TokenProvider]
 
 
 def create_service(options: EtcdConfig, context: ServiceContext | None = None) -> Service:
@@ -28,14 +28,14 @@ def create_service(options: EtcdConfig, context: ServiceContext | None = None) -
     """
     make_token_provider = _token_provider_factory(options)
 
-    def create_frontend(store: Store, group: Group, config: FrontendConfig) -> EtcdFrontend:
+    def create_frontend(store: EtcdStore, group: Group, config: FrontendConfig) -> EtcdFrontend:
         return EtcdFrontend(store, group, config, options, make_token_provider(store, group))
 
-    return Service("etcd", partial(Store, options.quota_bytes), create_frontend)
+    return Service("etcd", partial(EtcdStore, options.quota_bytes), create_frontend)
 
 
-def create_store() -> Store:
-    return Store()
+def create_store() -> EtcdStore:
+    return EtcdStore()
 
 
 def _token_provider_factory(options: EtcdConfig) -> TokenProviderFactory:

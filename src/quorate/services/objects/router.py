@@ -72,7 +72,7 @@ from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.shard import ShardContext, ShardFrontend
 from quorate.services.objects.store.commands import EnableOutbound, make_result_key
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskManager, TaskQuery, TaskRequestError
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
@@ -295,7 +295,7 @@ class ObjectsRouter:
 
     # --- services.sharded.Router -----------------------------------------------------------------------
 
-    def create_frontend(self, shard: ShardId, store: Store, group: Group) -> ShardFrontend:
+    def create_frontend(self, shard: ShardId, store: ObjectsStore, group: Group) -> ShardFrontend:
         frontend = self.shards[shard] = self.locator.local[shard] = ShardFrontend(shard, store, group, self._context)
         return frontend
 

@@ -13,7 +13,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import Listener, ObjectsRouter
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.workers.code_check import find_code_problem
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions
@@ -33,8 +33,8 @@ def create_service(config: ObjectsConfig, context: ServiceContext) -> ShardedSer
     return replace(service, find_problem=partial(find_code_problem, code))
 
 
-def create_store(shard: int = 0) -> Store:
-    return Store(shard=shard)
+def create_store(shard: int = 0) -> ObjectsStore:
+    return ObjectsStore(shard=shard)
 
 
 def create_local_state() -> ObjectTable:
@@ -57,4 +57,4 @@ def make_service(
     def create_router(host: RouterHost, config: FrontendConfig) -> ObjectsRouter:
         return ObjectsRouter(host, config, create_worker(), create_listener, settings or ObjectsConfig())
 
-    return ShardedService("objects", Store, create_router)
+    return ShardedService("objects", ObjectsStore, create_router)

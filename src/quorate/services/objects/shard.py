@@ -43,7 +43,7 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, SWEEP_FORMAT, make_result_key
-from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
 from quorate.services.objects.transactions.coordinator import Coordinator
@@ -78,7 +78,7 @@ class ShardContext:
 class ShardFrontend:
     """Executes calls, transactions, reads and tasks on this node's replica of one shard."""
 
-    def __init__(self, shard_id: ShardId, store: Store, group: Group, context: ShardContext) -> None:
+    def __init__(self, shard_id: ShardId, store: ObjectsStore, group: Group, context: ShardContext) -> None:
         self.shard_id: Final = shard_id
         self.store: Final = store
         self.group: Final = group

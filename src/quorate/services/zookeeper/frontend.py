@@ -15,7 +15,7 @@ The frontend connects these parts:
 `on_applied` delivers the watch events and responses of a batch, result by result, before any later read is answered. A
 client is therefore notified of a change before it can read it. This requires the group to call `on_applied` in the same
 call in which the store applied the batch. If one command has very many events, the store delivers them in batches
-before its result (`Store.on_events`).
+before its result (`ZooKeeperStore.on_events`).
 
 If the outcome of a write is unknown, or no leader accepts it, its connection is closed. The client sees ConnectionLoss,
 as with ZooKeeper.
@@ -58,7 +58,7 @@ from quorate.services.zookeeper.server.session_manager import SessionManager
 from quorate.services.zookeeper.server.write_batcher import WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EventItem, Result
 
 REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyType(
@@ -84,7 +84,7 @@ class ZooKeeperFrontend:
 
     def __init__(
         self,
-        store: Store,
+        store: ZooKeeperStore,
         group: Group,
         config: FrontendConfig,
         settings: ZooKeeperConfig,

@@ -9,17 +9,19 @@ from quorate.services.api import Service
 from quorate.services.config import ServiceContext
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 
 def create_service(config: ZooKeeperConfig, context: ServiceContext | None = None) -> Service:
     """Return the ZooKeeper service for one node."""
     find_password = context.find_password if context is not None else None
-    return Service("zookeeper", Store, partial(ZooKeeperFrontend, settings=config, find_password=find_password))
+    return Service(
+        "zookeeper", ZooKeeperStore, partial(ZooKeeperFrontend, settings=config, find_password=find_password)
+    )
 
 
-def create_store() -> Store:
-    return Store()
+def create_store() -> ZooKeeperStore:
+    return ZooKeeperStore()
 
 
 ZOOKEEPER: Final = create_service(ZooKeeperConfig())

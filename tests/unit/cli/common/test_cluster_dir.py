@@ -16,7 +16,7 @@ from quorate.cli.common.cluster_dir import (
     write_metadata,
     write_secrets,
 )
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 
 METADATA = """
 format = 3
@@ -60,7 +60,7 @@ def test_clusters_get_unique_ids(tmp_path: Path) -> None:
 
 def test_different_node_count_is_rejected_with_hint(tmp_path: Path) -> None:
     make_cluster(tmp_path)
-    with locked_directory(tmp_path), pytest.raises(CommandError) as exc_info:
+    with locked_directory(tmp_path), pytest.raises(CliError) as exc_info:
         open_cluster(tmp_path, 5, default_nodes=3)
     assert "was created with 3 nodes, not 5" in exc_info.value.message
     assert "--nodes 3" in exc_info.value.message
@@ -71,14 +71,14 @@ def test_different_protocol_is_rejected_with_hint(tmp_path: Path) -> None:
     make_cluster(tmp_path)
     with (
         locked_directory(tmp_path),
-        pytest.raises(CommandError, match="--protocol cluster=raft,etcd=raft,zookeeper=zab"),
+        pytest.raises(CliError, match="--protocol cluster=raft,etcd=raft,zookeeper=zab"),
     ):
         open_cluster(tmp_path, None, "zab", default_nodes=3)
 
 
 def test_non_intersecting_quorums_are_rejected_before_cluster_is_created(tmp_path: Path) -> None:
     with locked_directory(tmp_path):
-        with pytest.raises(CommandError, match=r"--protocol paxos:3\+2: .* must add up to more than 5"):
+        with pytest.raises(CliError, match=r"--protocol paxos:3\+2: .* must add up to more than 5"):
             open_cluster(tmp_path, 5, "paxos:3+2", default_nodes=3)
         created = open_cluster(tmp_path, 5, "etcd=paxos:4+2", default_nodes=3)
         assert created.protocol == "cluster=raft,etcd=paxos:4+2,zookeeper=zab"
@@ -90,7 +90,7 @@ def test_services_option_cannot_change_an_existing_cluster(tmp_path: Path) -> No
         created = open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3)
         assert open_cluster(tmp_path, default_nodes=3) == created
         assert open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3) == created
-        with pytest.raises(CommandError) as exc_info:
+        with pytest.raises(CliError) as exc_info:
             open_cluster(tmp_path, services=("etcd",), default_nodes=3)
     assert "serves zookeeper,etcd, not etcd" in exc_info.value.message
     assert "`quorate service`" in exc_info.value.message
@@ -104,7 +104,7 @@ def test_format_2_directory_serves_only_zookeeper(tmp_path: Path) -> None:
     with locked_directory(tmp_path):
         metadata = open_cluster(tmp_path, default_nodes=3)
         assert metadata.services == ("zookeeper",)
-        with pytest.raises(CommandError, match="serves zookeeper, not zookeeper,etcd"):
+        with pytest.raises(CliError, match="serves zookeeper, not zookeeper,etcd"):
             open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3)
         metadata = replace(metadata, formed=True, enabled=("etcd",))
         write_metadata(tmp_path, metadata)
@@ -112,7 +112,7 @@ def test_format_2_directory_serves_only_zookeeper(tmp_path: Path) -> None:
 
 
 def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
-    with locked_directory(tmp_path), pytest.raises(CommandError, match=r"another `quorate up` \(process \d+\)"):
+    with locked_directory(tmp_path), pytest.raises(CliError, match=r"another `quorate up` \(process \d+\)"):
         locked_directory(tmp_path).__enter__()
     with locked_directory(tmp_path):
         pass
@@ -161,7 +161,7 @@ def test_remove_deletes_nothing_if_foreign_files_exist(tmp_path: Path, foreign: 
     (tmp_path / foreign).parent.mkdir(exist_ok=True)
     (tmp_path / foreign).write_text("years of work")
     before = sorted(tmp_path.rglob("*"))
-    with locked_directory(tmp_path), pytest.raises(CommandError, match="files that Quorate did not create"):
+    with locked_directory(tmp_path), pytest.raises(CliError, match="files that Quorate did not create"):
         remove_cluster(tmp_path)
     assert sorted(tmp_path.rglob("*")) == before
 
@@ -173,7 +173,7 @@ def test_remove_never_follows_or_deletes_symlink(tmp_path: Path) -> None:
     directory = tmp_path / "lab"
     make_cluster(directory, nodes=1)
     (directory / "node-1").symlink_to(home)
-    with locked_directory(directory), pytest.raises(CommandError, match="node-1"):
+    with locked_directory(directory), pytest.raises(CliError, match="node-1"):
         remove_cluster(directory)
     assert (home / "node.log").exists()
 
@@ -192,14 +192,14 @@ def test_interrupted_removal_is_completed_on_open(tmp_path: Path) -> None:
 
 def test_directory_with_foreign_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years of work")
-    with pytest.raises(CommandError, match=r"contains other files \(thesis.txt\)"), locked_directory(tmp_path):
+    with pytest.raises(CliError, match=r"contains other files \(thesis.txt\)"), locked_directory(tmp_path):
         pass
     assert [entry.name for entry in tmp_path.iterdir()] == ["thesis.txt"]
 
 
 def test_regular_file_is_rejected_as_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(CommandError, match="is not a directory"), locked_directory(tmp_path / "file"):
+    with pytest.raises(CliError, match="is not a directory"), locked_directory(tmp_path / "file"):
         pass
 
 
@@ -216,7 +216,7 @@ def test_regular_file_is_rejected_as_directory(tmp_path: Path) -> None:
 def test_invalid_metadata_file_is_rejected(tmp_path: Path, text: str, expected: str) -> None:
     (tmp_path / "cluster.toml").write_text(text)
     with locked_directory(tmp_path):
-        with pytest.raises(CommandError, match=expected):
+        with pytest.raises(CliError, match=expected):
             open_cluster(tmp_path, default_nodes=3)
-        with pytest.raises(CommandError, match=expected):
+        with pytest.raises(CliError, match=expected):
             remove_cluster(tmp_path)

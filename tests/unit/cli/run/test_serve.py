@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 import quorate
 from quorate.cli.common.cluster_dir import node_directory
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.main import main
 from quorate.cli.run.serve import _check_schema_compatibility
 from quorate.objects.model.loader import UserCode
@@ -55,9 +55,9 @@ def test_removed_class_is_checked_for_compatibility_when_it_returns(
         capsys.readouterr().err
         == "shop.py no longer defines Stock: the stored objects are kept but cannot be accessed.\n"
     )
-    with pytest.raises(CommandError, match="The fields of Stock have changed, and its version has not"):
+    with pytest.raises(CliError, match="The fields of Stock have changed, and its version has not"):
         check("Stock", "count")
-    with pytest.raises(CommandError, match=r"The fields of Stock have changed, and it has no upgrade\(\)"):
+    with pytest.raises(CliError, match=r"The fields of Stock have changed, and it has no upgrade\(\)"):
         check("Stock", "count", LIMIT=1)
     check("Stock", "count", upgrade=classmethod(lambda cls, state, version: None))
 
@@ -113,5 +113,5 @@ def test_release_can_be_rolled_back_until_it_changes_an_object(tmp_path: Path, r
     deploy(release, lambda shop, stock: shop.get(stock, "a"))
     deploy(STOCK, lambda shop, stock: shop.get(stock, "a"))
     deploy(release, lambda shop, stock: shop.call(stock.add, "b"))
-    with pytest.raises(CommandError, match=r"For example: Stock b was (stored|written)"):
+    with pytest.raises(CliError, match=r"For example: Stock b was (stored|written)"):
         deploy(STOCK, lambda shop, stock: None)

@@ -31,7 +31,7 @@ from quorate.cli.common.cluster_dir import (
 )
 from quorate.cli.common.cluster_status import ClusterView, Leadership, NodeQueryResult
 from quorate.cli.common.credentials import Credentials
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.main import main
 from quorate.cli.run import local_cluster
@@ -91,7 +91,7 @@ def test_udp_port_in_use_is_reported_for_dns(tmp_path: Path) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", dns))
         check_ports(BasePorts({"consul": dns}, peer, admin), 1)
-        with pytest.raises(CommandError, match=r"\(--dns-port, node 0\) is in use"):
+        with pytest.raises(CliError, match=r"\(--dns-port, node 0\) is in use"):
             check_ports(BasePorts({"dns": dns}, peer, admin), 1)
 
 
@@ -113,14 +113,14 @@ def test_nothing_is_deleted_while_a_port_is_in_use(tmp_path: Path, busy_port: in
 
 
 def test_overlapping_ports_are_rejected() -> None:
-    with pytest.raises(CommandError) as exc_info:
+    with pytest.raises(CliError) as exc_info:
         check_ports(BasePorts({"zookeeper": 2181}, 2183, 4181), 3)
     assert "port 2183 (--zookeeper-port, node 2) conflicts with --peer-port of node 0" in exc_info.value.message
 
 
 def test_ports_above_65535_are_rejected() -> None:
     zookeeper, peer = free_ports(2)
-    with pytest.raises(CommandError, match=r"port 65536 \(--admin-port, node 1\) is out of range"):
+    with pytest.raises(CliError, match=r"port 65536 \(--admin-port, node 1\) is out of range"):
         check_ports(BasePorts({"zookeeper": zookeeper}, peer, 65535), 2)
 
 

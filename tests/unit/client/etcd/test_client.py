@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from quorate.client.etcd.client import ClientClosed, EtcdClient, NotExecuted, OutcomeUnknown, Watch
+from quorate.client.etcd.client import EtcdClient, EtcdClientClosed, NotExecuted, OutcomeUnknown, Watch
 from quorate.client.etcd.errors import error_for
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.wire.etcd import etcd_pb2 as pb
@@ -157,9 +157,9 @@ def test_unsent_call_is_not_executed_and_interrupted_call_is_unknown(etcd: Etcd)
         watch = client.watch(pb.WatchCreateRequest(key=b"k"))
         await client.close()
         assert [response async for response in watch] == []
-        with pytest.raises(ClientClosed):
+        with pytest.raises(EtcdClientClosed):
             await client.range(pb.RangeRequest(key=b"k"))
-        with pytest.raises(ClientClosed):
+        with pytest.raises(EtcdClientClosed):
             client.watch(pb.WatchCreateRequest(key=b"k"))
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.etcd.errors import ClientClosed
+from quorate.client.etcd.errors import EtcdClientClosed
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.net.wire.etcd.etcd_pb2 import (
     CompactionRequest,
@@ -59,7 +59,7 @@ async def change_watched_prefix(address: str) -> None:
             await other.delete_range(DeleteRangeRequest(key=b"followed/b"))
             assert await next_values() == {b"followed/c": b"4"}
             await etcd.close()
-            with pytest.raises(ClientClosed):
+            with pytest.raises(EtcdClientClosed):
                 await anext(states)
 
 

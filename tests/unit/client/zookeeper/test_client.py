@@ -13,7 +13,6 @@ import uvloop
 from quorate.client.zookeeper.client import SessionState, ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper.errors import (
     BadVersion,
-    ClientClosed,
     ConnectionLoss,
     InvalidACL,
     MultiFailed,
@@ -23,6 +22,7 @@ from quorate.client.zookeeper.errors import (
     NotEmpty,
     ServerError,
     SessionExpired,
+    ZooKeeperClientClosed,
 )
 from quorate.client.zookeeper.watches import WatchEvent
 from quorate.net.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, EventType
@@ -279,7 +279,7 @@ def test_close_ends_session_and_rejects_later_calls() -> None:
             assert await client.close()
             assert not await client.close()
             assert not cluster.nodes[1].store.sessions
-            with pytest.raises(ClientClosed):
+            with pytest.raises(ZooKeeperClientClosed):
                 await client.get("/")
 
     on_simulated_loop(scenario)

@@ -32,7 +32,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.storage.backup import inspect
 from tests.support.objects_cluster import Cluster
 
@@ -113,7 +113,7 @@ class ShardedCluster(Cluster):
         stores, counts = inspect_backup(path).stores, []
         for shard, cell in enumerate(self.cells):
             store = stores[self.shard_map().groups[shard]].store
-            assert isinstance(store, Store)
+            assert isinstance(store, ObjectsStore)
             row = store.objects.get(object_key(cell))
             assert row is not None
             counts.append(msgspec.msgpack.decode(row[1])[1]["n"])
@@ -236,7 +236,7 @@ def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_tota
 
     def has_prepared_transaction() -> bool:
         stores = [loaded.store for loaded in inspect_backup(path).stores.values()]
-        return any(isinstance(store, Store) and store.prepared for store in stores)
+        return any(isinstance(store, ObjectsStore) and store.prepared for store in stores)
 
     for number in range(2):
         cluster.simulation.start(cluster.nodes.machine(0), transfer(Random(2 * seed + number)))
@@ -290,7 +290,7 @@ def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() 
     source = inspect_data_dir(disk)
     stores = {group: loaded.store for group, loaded in source.stores.items()}
     assert source.members.shard_map is not None
-    stores[source.members.shard_map.groups[2]] = Store(2)  # A replica that has not received its slots.
+    stores[source.members.shard_map.groups[2]] = ObjectsStore(2)  # A replica that has not received its slots.
     assert "the slots of shard 2 differ" in str(find_slot_problem(source.members, stores))
     with pytest.raises(RecoveryError, match="--accept-partial-transactions"):
         asyncio.run(recover(disk, inspect_data_dir(disk), OPTIONS, "test"))

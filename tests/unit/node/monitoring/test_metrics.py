@@ -19,7 +19,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from scripts.docs.reference import node_metrics
 from tests.support.node.status_documents import FORMING, group, member, status
 
@@ -182,7 +182,7 @@ def test_process_metrics_are_exported_only_if_enabled() -> None:
 
 def test_store_stats_produce_no_duplicate_samples() -> None:
     """Prometheus would reject the whole page if two samples had the same name and labels."""
-    groups = [group(store=Store().stats()), group("cluster", store=ClusterStore().stats())]
+    groups = [group(store=ZooKeeperStore().stats()), group("cluster", store=ClusterStore().stats())]
     seen = set()
     for family in MetricsPage(status(groups=groups), process=True).families:
         for sample in family.samples:

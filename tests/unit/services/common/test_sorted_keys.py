@@ -12,7 +12,7 @@ import pytest
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.common import sorted_keys
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import apply, encode_command
 
 
@@ -121,7 +121,7 @@ def test_large_range_is_deleted_by_chunks(monkeypatch: pytest.MonkeyPatch) -> No
 
     for name in ("bisect_left", "bisect_right", "insort"):
         monkeypatch.setattr(sorted_keys, name, counted(getattr(sorted_keys, name)))
-    store = Store()
+    store = EtcdStore()
     store.apply([encode_command(pb.PutRequest(key=b"%05d" % number)) for number in range(20_000)], 1)
     searches = 0
     assert apply(store, pb.DeleteRangeRequest(key=b"\0", range_end=b"\0")).deleted == 20_000

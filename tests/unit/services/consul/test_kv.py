@@ -10,7 +10,7 @@ from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store.kv import DeleteKey, DeleteTree, SetKey
 from quorate.services.consul.store.kv_rows import TOMBSTONES
 from quorate.services.consul.store.state import encode
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster, Reply
 
 
@@ -175,7 +175,7 @@ def test_only_stale_reads_work_without_a_quorum() -> None:
 
 
 def test_snapshot_has_the_state_at_its_start() -> None:
-    store, copy = Store(), Store()
+    store, copy = ConsulStore(), ConsulStore()
     store.apply([encode(SetKey("a", b"1")), encode(SetKey("b", b"2")), encode(DeleteKey("b"))], 0)
     checksums = [store.checksum(part) for part in store.checksum_parts()]
     chunks, loader = store.snapshot(), copy.restore()

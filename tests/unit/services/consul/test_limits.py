@@ -11,7 +11,7 @@ from quorate.services.consul.store import catalog, kv, restore, sessions
 from quorate.services.consul.store.catalog_rows import Node
 from quorate.services.consul.store.kv_rows import Entry
 from quorate.services.consul.store.state import Command, Failure, encode
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster
 
 SESSION = "00000000-0000-0000-0000-000000000000"
@@ -62,7 +62,7 @@ def test_snapshot_whose_rows_would_stop_the_node_is_refused(key: bytes, data: by
     rows = [(key, 2, data), (b"cnn\0", 2, encode(Node("n"))), (sessions.session_key(SESSION), 2, encode(session))]
     stage = restore.StageRestore("id", encode(sorted(rows)), True)
     commands = [*map(encode, (restore.BeginRestore("id"), stage, restore.FinishRestore("id", 2), command))]
-    store, results = Store(), list[Any]()
+    store, results = ConsulStore(), list[Any]()
     while len(results) < len(commands):
         results += store.apply(commands[len(results) :], 0)
     assert isinstance(results[2], Failure)

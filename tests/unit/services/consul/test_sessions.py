@@ -7,7 +7,7 @@ from typing import Any
 from quorate.services.consul.store import catalog, sessions
 from quorate.services.consul.store.catalog_rows import CRITICAL, PASSING, Check, Node
 from quorate.services.consul.store.state import Command, encode
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster
 
 
@@ -56,7 +56,7 @@ def test_lock_delay_follows_invalidation_and_survives_an_election() -> None:
     assert cluster.get("/v1/kv/lock", node=node).json[0]["LockIndex"] == 3
 
 
-def apply(store: Store, command: Command) -> tuple[Any, int]:
+def apply(store: ConsulStore, command: Command) -> tuple[Any, int]:
     """Return a command's result and the number of calls that it took."""
     calls = 1
     while not (results := store.apply([encode(command)], 0)):
@@ -65,7 +65,7 @@ def apply(store: Store, command: Command) -> tuple[Any, int]:
 
 
 def test_critical_check_releases_many_keys_in_steps_and_leaves_no_rows() -> None:
-    store, node = Store(), Node("web")
+    store, node = ConsulStore(), Node("web")
     session = sessions.Session(f"{0:08}-0000-0000-0000-{0:012}", "web", lock_delay_ns=10**9, node_checks=("disk",))
     apply(store, catalog.Register(node, checks=(Check("web", "disk", status=PASSING),)))
     apply(store, sessions.CreateSession(session))

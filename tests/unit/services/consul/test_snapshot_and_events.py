@@ -14,7 +14,7 @@ from quorate.services.consul.api.snapshot import FORMAT_LINE
 from quorate.services.consul.archive import write_archive
 from quorate.services.consul.store import events, restore
 from quorate.services.consul.store.state import encode
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster
 
 
@@ -107,7 +107,7 @@ def test_newer_restore_supersedes_an_unfinished_one() -> None:
         restore.AbortRestore("a"),
         restore.FinishRestore("b", 50),
     ]
-    store = Store()
+    store = ConsulStore()
     results = store.apply([*map(encode, commands)], 0)
     assert "another restore" in results[3].message and results[5] is None
     assert len(store.table) == 0 and store.index == store.min_index == 51
@@ -130,6 +130,6 @@ def test_event_query_blocks_while_the_last_event_for_its_agent_is_the_same() -> 
 
 
 def test_only_the_newest_events_are_kept() -> None:
-    store = Store()
+    store = ConsulStore()
     store.apply([encode(events.FireEvent(events.Event("id", "name")))] * (events.MAX_EVENTS + 5), 0)
     assert [*map(events.number_of, store.keys(events.EVENTS, 1_000))] == [*range(6, events.MAX_EVENTS + 6)]

@@ -22,7 +22,7 @@ from quorate.services.etcd.gateway.routes import make_routes
 from quorate.services.etcd.mvcc import response_parts
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import bulk_fanout, manager
 from tests.support.etcd import watch_harness
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
@@ -45,7 +45,7 @@ def finish_read(pinned_read: PinnedRead) -> ChunkedMessage:
 @pytest.mark.parametrize("seed", [0, *thorough(1, 2)])
 def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
-    store = Store()
+    store = EtcdStore()
     leases = [-5, 3, 1 << 62]
     store.apply([commands.grant(lease, 60) for lease in leases], 1)
     sizes = [0, 1, 100, 127, 128, 16_384] * 20 + [CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES]

@@ -21,7 +21,7 @@ from quorate.services.objects.store.commands import (
     TaskFailure,
     object_key,
 )
-from quorate.services.objects.store.store import Aborted, ApplyResult, Store
+from quorate.services.objects.store.store import Aborted, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import place_tasks
 from quorate.services.objects.tasks import task_manager, task_scheduler
 from quorate.services.objects.tasks.task_manager import TaskAccess
@@ -33,12 +33,12 @@ TASK_ID = "5-00000001.0"
 TIMER = Task(TaskSpec(9, "/cell/apples/add", b"{}", name="timer", is_timer=True), ORIGIN)
 
 
-def apply(store: Store, command: Command) -> ApplyResult:
+def apply(store: ObjectsStore, command: Command) -> ApplyResult:
     return store.apply([msgspec.msgpack.encode(command)], 5)[0]
 
 
-def store_with_dead_letter(cluster_format: int = DEAD_LETTER_FORMAT) -> Store:
-    store = Store()
+def store_with_dead_letter(cluster_format: int = DEAD_LETTER_FORMAT) -> ObjectsStore:
+    store = ObjectsStore()
     store.cluster_format = cluster_format
     apply(store, Commit((), tasks=(TIMER,)))
     apply(store, Postpone(TASK_ID, 5, failure=TaskFailure("boom", 5, is_permanent=True)))
@@ -46,7 +46,7 @@ def store_with_dead_letter(cluster_format: int = DEAD_LETTER_FORMAT) -> Store:
 
 
 def test_dead_letter_survives_a_snapshot_and_uses_the_quota_but_cannot_run() -> None:
-    original, store = store_with_dead_letter(), Store()
+    original, store = store_with_dead_letter(), ObjectsStore()
     loader = store.restore()
     for chunk in original.snapshot():
         loader.feed(chunk)

@@ -11,14 +11,14 @@ import quorate
 from quorate.objects.protocol.messages import TaskSpec
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import Commit, Sweep, Task
-from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 from tests.unit.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restore_store
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
 TIMER = Task(TaskSpec(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)
 
 
-def pending_tasks(store: Store) -> list[bytes]:
+def pending_tasks(store: ObjectsStore) -> list[bytes]:
     return [key for key in store.tasks.keys(b"", None, len(store.tasks)) if store.has_task(key)]
 
 
@@ -93,20 +93,22 @@ async def remove(t: quorate.Transaction, key: str, recreate: bool) -> None:
 
 
 @pytest.fixture
-def client_and_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.Objects, Store]]:
-    stores: list[Store] = []
-    original_init = Store.__init__
+def client_and_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.Objects, ObjectsStore]]:
+    stores: list[ObjectsStore] = []
+    original_init = ObjectsStore.__init__
 
-    def record(store: Store, shard: int) -> None:
+    def record(store: ObjectsStore, shard: int) -> None:
         original_init(store, shard)
         stores.append(store)
 
-    monkeypatch.setattr(Store, "__init__", record)
+    monkeypatch.setattr(ObjectsStore, "__init__", record)
     with quorate.Server(objects=[Alarm, remove]) as server, quorate.Objects(server.objects) as client:
         yield client, stores[-1]
 
 
-def test_direct_and_transactional_deletes_both_cancel_tasks(client_and_store: tuple[quorate.Objects, Store]) -> None:
+def test_direct_and_transactional_deletes_both_cancel_tasks(
+    client_and_store: tuple[quorate.Objects, ObjectsStore],
+) -> None:
     client, store = client_and_store
     client.call(Alarm.set, "a")  # changes no field, so the object has a task but no stored state
     assert len(store.tasks) == 1

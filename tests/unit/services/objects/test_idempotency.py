@@ -15,7 +15,7 @@ from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.store.commands import Commit, Sweep, make_result_key
-from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, Store
+from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, ObjectsStore
 from quorate.services.objects.store.task_index import task_key
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
 from tests.unit.services.objects import test_store
@@ -87,7 +87,7 @@ def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster,
     assert error_of(cluster.add(leader, APPLES, 1, before)) == "RequestTooOld"
     sleep(cluster, 6)
     group = cluster.nodes.group(cluster.follower)
-    assert group is not None and isinstance(group.store, Store)
+    assert group is not None and isinstance(group.store, ObjectsStore)
     assert abs(group.store.time_ms - machine.wall_ms()) < 4_000
 
 

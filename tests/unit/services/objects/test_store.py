@@ -17,7 +17,7 @@ from quorate.services.objects.store.store import (
     Aborted,
     AbortReason,
     ApplyResult,
-    Store,
+    ObjectsStore,
 )
 from quorate.services.objects.store.task_index import TaskIndex
 
@@ -26,13 +26,13 @@ APPLES = object_key(ObjectName("stock", "apples"))
 PEARS = object_key(ObjectName("stock", "pears"))
 
 
-def new_store() -> Store:
-    store = Store()
+def new_store() -> ObjectsStore:
+    store = ObjectsStore()
     store.cluster_format = NEWEST
     return store
 
 
-def apply(store: Store, *commands: Command, at_ms: int = NOW_MS) -> list[ApplyResult]:
+def apply(store: ObjectsStore, *commands: Command, at_ms: int = NOW_MS) -> list[ApplyResult]:
     return store.apply([msgspec.msgpack.encode(command) for command in commands], at_ms)
 
 
@@ -40,14 +40,14 @@ def result_key(issued_ms: int = NOW_MS, number: int = 0) -> bytes:
     return make_result_key(f"{issued_ms}-request{number:05}")
 
 
-def state_of(store: Store) -> list[object]:
+def state_of(store: ObjectsStore) -> list[object]:
     """Return the store's whole state in a canonical order."""
     tables = (store.objects, store.results, store.tasks)
     rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in tables]
     return [store.revision, store.time_ms, store.horizon_ms, rows, store.due_tasks(NOW_MS * 2, 10_000)]
 
 
-def restore_store(chunks: list[bytes]) -> Store:
+def restore_store(chunks: list[bytes]) -> ObjectsStore:
     replica = new_store()
     loader = replica.restore()
     for chunk in chunks:
@@ -134,7 +134,7 @@ def test_invalid_command_is_aborted() -> None:
     )
 
 
-def random_commit(random: Random, store: Store) -> Commit:
+def random_commit(random: Random, store: ObjectsStore) -> Commit:
     keys = random.sample([object_key(ObjectName("stock", str(number))) for number in range(40)], 2)
     reads = tuple((key, (store.objects.get(key) or (0, b""))[0]) for key in keys)
     states = tuple((key, random.choice([None, b"%d" % random.getrandbits(30)])) for key in keys)

@@ -29,7 +29,7 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import marker_of, place_tasks, task_slot
 from tests.unit.services.objects.test_store import NOW_MS, apply, new_store, restore_store, result_key
 
@@ -55,8 +55,8 @@ def key_on(shard: int, number: int = 0) -> bytes:
 A, B = key_on(0), key_on(1)
 
 
-def sharded_stores() -> list[Store]:
-    stores = [Store(shard) for shard in range(SHARDS)]
+def sharded_stores() -> list[ObjectsStore]:
+    stores = [ObjectsStore(shard) for shard in range(SHARDS)]
     for store in stores:
         store.cluster_format = NEWEST
         store.ownership.set_state(0, SLOT_COUNT, SlotState.NOT_OWNED)
@@ -76,11 +76,11 @@ def write(key: bytes) -> Commit:
     return Commit((), ((key, b"new"),))
 
 
-def reasons(store: Store, *commands: Command, at_ms: int = NOW_MS) -> list[AbortReason | None]:
+def reasons(store: ObjectsStore, *commands: Command, at_ms: int = NOW_MS) -> list[AbortReason | None]:
     return [r.reason if isinstance(r, Aborted) else None for r in apply(store, *commands, at_ms=at_ms)]
 
 
-def checksums(store: Store) -> list[int]:
+def checksums(store: ObjectsStore) -> list[int]:
     return [*map(store.checksum, store.checksum_parts())]
 
 
@@ -150,7 +150,7 @@ def test_draining_slot_grants_no_locks_but_accepts_commits_and_decisions() -> No
 
 
 def test_older_format_rejects_the_new_commands() -> None:
-    store, attempt = Store(), attempt_at(A)
+    store, attempt = ObjectsStore(), attempt_at(A)
     store.cluster_format = SHARDING_FORMAT - 1
     commands: list[Command] = [Prepare(attempt, write(A)), Resolve(b"", True), Decide(attempt), Forget(())]
     assert reasons(store, *commands) == [AbortReason.INVALID_COMMAND] * 4

@@ -8,25 +8,25 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes
 
 if TYPE_CHECKING:
-    from quorate.services.zookeeper.store.store import Store
+    from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedDataDir:
     """The store that was built from a ZooKeeper data directory, with its summary as text and for `--json`."""
 
-    store: Store
+    store: ZooKeeperStore
     text: str
     summary: dict[str, object]
 
 
 def load_zookeeper_dir(data_dir: Path, log_dir: Path | None, *, skip_hash_check: bool) -> LoadedDataDir:
-    """Verify a ZooKeeper data directory and load it. Raise `CommandError` if it is unreadable or cannot be imported."""
+    """Verify a ZooKeeper data directory and load it. Raise `CliError` if it is unreadable or cannot be imported."""
     from quorate.services.zookeeper.backup.data_dir import load_data_dir
     from quorate.services.zookeeper.backup.errors import DataDirError
     from quorate.services.zookeeper.backup.store_import import build_store
@@ -42,9 +42,9 @@ def load_zookeeper_dir(data_dir: Path, log_dir: Path | None, *, skip_hash_check:
         with spinner(sys.stderr, f"converting {len(state.tree.nodes):,} znodes ..."):
             store = build_store(state)
     except DataDirError as error:
-        raise CommandError(f"{error}. Nothing was changed.") from error
+        raise CliError(f"{error}. Nothing was changed.") from error
     except OSError as error:
-        raise CommandError(f"cannot read {error.filename or data_dir}: {error.strerror}") from error
+        raise CliError(f"cannot read {error.filename or data_dir}: {error.strerror}") from error
     stats = store.stats()
     written = datetime.fromtimestamp(state.time_ms / 1000, UTC).strftime(", written %Y-%m-%d %H:%M:%S UTC")
     lines = [

@@ -21,7 +21,7 @@ from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.api import ClusterChangeError
 from quorate.services.common.shard_map import ShardId, ShardMap
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 
 RETRY_INTERVAL_S: Final = 0.3
 
@@ -143,7 +143,7 @@ class ShardOperator:
                 group = self._cluster.group(node, record.group)
                 if group is None:
                     return f"node {node} has not started its replica of shard {shard}"
-                assert isinstance(group.store, Store)
+                assert isinstance(group.store, ObjectsStore)
                 if leftover := find_leftover(group.store, shard_map):
                     return f"shard {shard} on node {node} {leftover}"
         return ""

@@ -39,7 +39,7 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState, StateRange
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import task_slot
 
 RECOVERIES_KEY: Final = "in-doubt transactions recovered"
@@ -87,7 +87,12 @@ class ShardInvariants:
         self._move: _Move | None = None
 
     def on_applied(
-        self, node: NodeId, store: Store, applied_count: int, commands: Sequence[bytes], results: Sequence[ApplyResult]
+        self,
+        node: NodeId,
+        store: ObjectsStore,
+        applied_count: int,
+        commands: Sequence[bytes],
+        results: Sequence[ApplyResult],
     ) -> None:
         """Examine a batch that a replica has just applied, unless another replica was first."""
         shard = store.shard
@@ -180,7 +185,7 @@ class ShardInvariants:
 
     # --- ownership ---------------------------------------------------------------------------
 
-    def _check_ownership(self, store: Store) -> None:
+    def _check_ownership(self, store: ObjectsStore) -> None:
         shard, ranges = store.shard, store.ownership.ranges()
         if self._ranges.get(shard) == ranges:
             return
@@ -191,7 +196,7 @@ class ShardInvariants:
                     text = f"shard {other} owns slots {start} to {end - 1}, and shard {shard} owns some of them too"
                     self._on_violation(Violation("slot ownership", text))
 
-    def _on_move_step(self, store: Store, command: Drain | Release | Adopt) -> None:
+    def _on_move_step(self, store: ObjectsStore, command: Drain | Release | Adopt) -> None:
         version, slots, current = command.move.version, range(command.move.start, command.move.end), self._move
         if isinstance(command, Release) and store.prepared.touches(slots.start, slots.stop):
             self._on_violation(Violation("slot ownership", f"{command.move} released slots that have locks"))
@@ -206,7 +211,7 @@ class ShardInvariants:
             self._coverage[OVERLAPS_KEY] += current.has_overlap
 
 
-def find_leftover(store: Store, shard_map: ShardMap) -> str:
+def find_leftover(store: ObjectsStore, shard_map: ShardMap) -> str:
     """Return what a replica still has of a transaction or slot move, or "" if it has only what the map gives it."""
     expected = tuple((r.start, r.end, SlotState.OWNED) for r in shard_map.ranges if r.shard == store.shard)
     if store.ownership.ranges() != expected:
@@ -223,7 +228,7 @@ def find_leftover(store: Store, shard_map: ShardMap) -> str:
     return ""
 
 
-def _row_slots(store: Store) -> Iterator[tuple[str, int | None]]:
+def _row_slots(store: ObjectsStore) -> Iterator[tuple[str, int | None]]:
     """Yield a description and the slot of every object, cached result and task."""
     for key, _ in _rows(store.objects):
         yield "an object", object_slot(key)

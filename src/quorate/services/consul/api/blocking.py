@@ -366,7 +366,7 @@ class BlockingQueries(Component):
     # --- Waking --------------------------------------------------------------------------------
 
     def on_row_change(self, key: bytes, old_row: Row | None) -> None:
-        """Note that the store is changing a row. This runs inside `Store.apply`."""
+        """Note that the store is changing a row. This runs inside `ConsulStore.apply`."""
         self._version += 1
         for view in self._views:
             view.on_row_change(self.backend.store, key, old_row)

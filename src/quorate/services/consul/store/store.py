@@ -49,7 +49,7 @@ class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unkno
     rows: Rows
 
 
-class Store(State):
+class ConsulStore(State):
     """The replicated state machine of the Consul service. Implements `RestorableStore`."""
 
     def __init__(self) -> None:

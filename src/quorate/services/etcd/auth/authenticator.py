@@ -23,7 +23,7 @@ from quorate.services.etcd.auth.tokens import AuthRevisionAhead, TokenProvider
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_store import AuthStore
 from quorate.services.etcd.store.permissions import ANONYMOUS, UserPermissions
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 _FOREVER_MS: Final = 1 << 62
 EVICTION_INTERVAL_MS: Final = 10_000
@@ -95,7 +95,7 @@ class StreamAuthenticator:
 class Authenticator:
     """Resolves the auth token or client certificate of an etcd call to a user and permissions, with a cache."""
 
-    def __init__(self, store: Store, tokens: TokenProvider, now_ms: int) -> None:
+    def __init__(self, store: EtcdStore, tokens: TokenProvider, now_ms: int) -> None:
         self.auth_store: Final = store.auth_store
         self._store = store
         self._tokens = tokens

@@ -16,7 +16,7 @@ from quorate.net.grpc.status import Code
 from quorate.services.api import Group, NodeMetricsView
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.write_queue import WriteQueue
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
@@ -30,7 +30,7 @@ class EtcdMetrics:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         group: Group,
         write_queue: WriteQueue,
         header: HeaderWriter,

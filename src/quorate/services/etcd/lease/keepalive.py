@@ -34,7 +34,7 @@ from quorate.services.api import Group
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
 from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 MAX_PENDING_PER_STREAM: Final = 10_000
 """Pending requests of one stream, in addition to one per existing lease: etcd's Go client renews all of its leases
@@ -169,7 +169,7 @@ class KeepAliveManager:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         group: Group,
         header: HeaderWriter,
         authenticator: Authenticator,

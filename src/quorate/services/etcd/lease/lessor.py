@@ -37,7 +37,7 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 LOG: Final = logging.getLogger("quorate.etcd")
 
@@ -70,7 +70,7 @@ class Lessor:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         group: Group,
         proposer: Proposer,
         read_queue: ReadQueue,
@@ -221,7 +221,7 @@ class LeaseListEncoder:
 
     __slots__ = ("_parts", "_remaining_batches", "_store")
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: EtcdStore) -> None:
         self._store = store
         self._remaining_batches = batches([*store.leases], TURN_WORK)
         self._parts: list[bytes] = []

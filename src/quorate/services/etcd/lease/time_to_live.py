@@ -26,7 +26,7 @@ from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 RETRY_INTERVAL_MS: Final = 200
 MAX_PENDING_QUERIES: Final = 10_000
@@ -49,7 +49,7 @@ class TimeToLiveHandler:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         group: Group,
         read_queue: ReadQueue,
         authenticator: Authenticator,

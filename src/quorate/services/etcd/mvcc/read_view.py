@@ -1,7 +1,7 @@
 """A consistent read-only view of the keyspace at one revision, which stays valid while writes continue.
 
 Versions are immutable, so a key can be looked up at the view's revision at any time. The caller must pin that revision
-so that the compactor does not free its versions (see `Store`).
+so that the compactor does not free its versions (see `EtcdStore`).
 
 To list the keys of a range, the view starts from the current keys and undoes the changes made since its revision. If
 there are too many changes, it checks every live and deleted key in the range instead.

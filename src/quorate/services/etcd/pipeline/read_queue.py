@@ -12,7 +12,7 @@ A read passes through these stages of `ReadQueue`:
 5. `_large_reads`, if it is too large to finish in one step.
 
 Serializable reads skip the first two stages. So do writes whose response still has to be read from the store
-(`Store.build_response`).
+(`EtcdStore.build_response`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from quorate.services.etcd.pipeline.large_reads import MAX_BODY_BYTES, LargeRead
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 TIME_CHECK_COST: Final = 25
 """The clock is read after this much work, in the units of `quorate.services.etcd.mvcc.costs`. A small read costs 1."""
@@ -75,7 +75,7 @@ class ReadQueue:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         group: Group,
         header: HeaderWriter,
         authenticator: Authenticator,

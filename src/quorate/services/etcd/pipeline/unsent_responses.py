@@ -6,16 +6,16 @@ from weakref import WeakKeyDictionary
 
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 
 class UnsentResponses:
     """Tracks etcd responses that clients have not read, and aborts those that keep too much compacted data alive."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: EtcdStore) -> None:
         self._store = store
         self._messages: WeakKeyDictionary[ChunkedMessage, int] = WeakKeyDictionary()
-        """Maps each response to the value of `Store.released_bytes` when it was built, oldest first."""
+        """Maps each response to the value of `EtcdStore.released_bytes` when it was built, oldest first."""
 
     def add(self, message: ChunkedMessage) -> None:
         """Track `message` if it refers to stored versions instead of holding all of its bytes."""

@@ -24,7 +24,7 @@ from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.auth_records import permission_message
 from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
 
@@ -44,7 +44,7 @@ class AuthServer:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         authenticator: Authenticator,
         tokens: TokenProvider,
         passwords: PasswordHasher,

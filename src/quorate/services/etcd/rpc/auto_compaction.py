@@ -18,7 +18,7 @@ from quorate.services.etcd.pipeline.proposer import Proposal, Proposer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import ROOT
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 SAMPLES_PER_RETENTION: Final = 10
 """Sampling this often keeps history at most a tenth longer than the retention period."""
@@ -30,7 +30,9 @@ class AutoCompactor(Proposal):
     It is the waiter of its own proposals. A failed proposal is not retried, because the next one covers its revisions.
     """
 
-    def __init__(self, store: Store, group: Group, proposer: Proposer, retention_ms: int, reserve_bytes: int) -> None:
+    def __init__(
+        self, store: EtcdStore, group: Group, proposer: Proposer, retention_ms: int, reserve_bytes: int
+    ) -> None:
         """Create a compactor.
 
         Args:

@@ -20,7 +20,7 @@ from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.store.txn import is_read_only, max_put_bytes, put_bytes
 
 _KEY_FIELD_TAG = 0x0A
@@ -33,7 +33,7 @@ class KvServer:
     queue sends the response.
     """
 
-    def __init__(self, store: Store, proposer: Proposer, read_queue: ReadQueue, max_txn_ops: int) -> None:
+    def __init__(self, store: EtcdStore, proposer: Proposer, read_queue: ReadQueue, max_txn_ops: int) -> None:
         self._store = store
         self._proposer = proposer
         self._read_queue = read_queue

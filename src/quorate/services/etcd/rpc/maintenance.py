@@ -30,7 +30,7 @@ from quorate.services.etcd.pipeline.proposer import Proposer
 from quorate.services.etcd.rpc.member_info import MemberDirectory
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.export import StoreExport
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 ETCD_VERSION: Final = "3.5.33"
 """The etcd release whose behavior and error messages this service follows. Clients enable features based on it.
@@ -60,7 +60,7 @@ class MaintenanceServer:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         group: Group,
         cluster: ClusterAdmin,
         members: MemberDirectory,

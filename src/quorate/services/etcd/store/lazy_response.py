@@ -1,8 +1,9 @@
 """Describes the response to a command so that only the node that replies to the client has to encode it.
 
 Every replica applies a command, but only one sends the response. For any response that holds more than a few numbers,
-`Store.apply` therefore returns only a description. It consists of immutable versions, and of ranges that have yet to be
-read, each with the point in the history to read it at. The responding node reads and encodes these in short steps.
+`EtcdStore.apply` therefore returns only a description. It consists of immutable versions, and of ranges that have yet
+to be read, each with the point in the history to read it at. The responding node reads and encodes these in short
+steps.
 """
 
 from __future__ import annotations

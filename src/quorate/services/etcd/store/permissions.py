@@ -16,7 +16,7 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 
 LeaseKeyCheck: TypeAlias = Callable[[int, WritePermission], bool]
-"""The signature of `Store.has_unwritable_key`."""
+"""The signature of `EtcdStore.has_unwritable_key`."""
 NO_KEYS: Final = KeyRangeSet(())
 ALL_KEYS: Final = KeyRangeSet([(b"", NO_END)])
 

@@ -21,4 +21,4 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The encoded fields of the response except the header. Empty if `error` is set."""
     error: EtcdError | None = None
     lazy_response: LazyResponse | None = None
-    """If set, the body is not encoded yet. The responding node encodes it with `Store.build_response`."""
+    """If set, the body is not encoded yet. The responding node encodes it with `EtcdStore.build_response`."""

@@ -109,7 +109,7 @@ class CompactedError(Exception):
         self.revision = revision
 
 
-class Store:
+class EtcdStore:
     """The etcd state machine, which applies replicated commands and serves reads for the frontends.
 
     A frontend may read at any time between two calls of `apply`. While a long command is paused, reads see the state

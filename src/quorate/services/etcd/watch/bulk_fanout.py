@@ -19,7 +19,7 @@ from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.pipeline.large_reads import MAX_BODY_BYTES
-from quorate.services.etcd.store.store import CompactedError, Store
+from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from quorate.services.etcd.watch.event_batch import Event
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.responses import encode_event
@@ -110,7 +110,7 @@ class BulkFanout:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         header: HeaderWriter,
         sender: WatchSender,
         options: EtcdConfig,

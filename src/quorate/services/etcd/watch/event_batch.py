@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 from quorate.services.etcd.mvcc.key_value import KeyVersion
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch.responses import encode_event
 from quorate.services.etcd.watch.watcher_group import WatchTopic
 
@@ -79,7 +79,7 @@ class EventBatch:
         by_topic, self.by_topic = self.by_topic, {}
         return by_topic
 
-    def add(self, version: KeyVersion, topics: Sequence[WatchTopic], store: Store) -> None:
+    def add(self, version: KeyVersion, topics: Sequence[WatchTopic], store: EtcdStore) -> None:
         """Add the event for `version` to each of the `topics` that wants it, encoding each variant only once."""
         self.change_count += 1
         self.cost += 1 + len(topics)

@@ -48,7 +48,7 @@ from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.config import GRPC_OVERHEAD_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import responses, sender
 from quorate.services.etcd.watch.bulk_fanout import BulkFanout
 from quorate.services.etcd.watch.event_batch import EventBatch
@@ -72,7 +72,7 @@ class WatchManager:
 
     def __init__(
         self,
-        store: Store,
+        store: EtcdStore,
         header: HeaderWriter,
         authenticator: Authenticator,
         options: EtcdConfig,

@@ -67,7 +67,7 @@ from quorate.services.objects.store.store import (
     Aborted,
     AbortReason,
     ApplyResult,
-    Store,
+    ObjectsStore,
 )
 from quorate.services.objects.workers.client import WorkerClient
 
@@ -242,7 +242,7 @@ class CallQueues:
 
     def __init__(
         self,
-        store: Store,
+        store: ObjectsStore,
         group: Group,
         worker: WorkerClient,
         speculative: SpeculativeState,

@@ -30,7 +30,7 @@ from quorate.services.objects.store.commands import (
     object_key,
     request_fingerprint,
 )
-from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 
 LEADER_POLL_S: Final = 0.02
 REJECTION_BACKOFF_S: Final = 0.25
@@ -43,7 +43,7 @@ def is_deletion(call: Call) -> bool:
 
 
 async def delete_object(
-    store: Store, group: Group, target: ObjectName, call: Call, *, is_retry: bool, timeout_s: float
+    store: ObjectsStore, group: Group, target: ObjectName, call: Call, *, is_retry: bool, timeout_s: float
 ) -> RequestResult:
     """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
     key, result_key, in_doubt, reason = (

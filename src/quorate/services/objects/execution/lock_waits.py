@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from quorate.services.objects.store.locks import LockTable
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 
 
-async def wait_until_unlocked(store: Store, key: bytes, *, for_write: bool = False) -> None:
+async def wait_until_unlocked(store: ObjectsStore, key: bytes, *, for_write: bool = False) -> None:
     """Return at a moment when this replica has no write lock on `key`, or no lock at all if `for_write` is set.
 
     `key` is an object's row key, or the key of a `LOCKED` result. The caller sets the timeout, and must check

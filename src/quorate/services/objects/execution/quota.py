@@ -12,13 +12,13 @@ import msgspec
 
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import Commit
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 
 ROW_OVERHEAD_BYTES: Final = 300
 """The approximate memory that a row uses in addition to its key and data."""
 
 
-def opaque_key_bytes(store: Store) -> int:
+def opaque_key_bytes(store: ObjectsStore) -> int:
     """Return the memory that the cached results of opaque idempotency keys use. Each key has a row in two tables."""
     return ROW_OVERHEAD_BYTES * len(store.opaque_index) + 2 * store.opaque_index.key_bytes + store.opaque_bytes
 
@@ -26,7 +26,7 @@ def opaque_key_bytes(store: Store) -> int:
 class Quota:
     """Rejects commits that would grow the objects store beyond its storage quota, before they are proposed."""
 
-    def __init__(self, store: Store, quota_bytes: int) -> None:
+    def __init__(self, store: ObjectsStore, quota_bytes: int) -> None:
         self._store: Final = store
         self._quota_bytes: Final = quota_bytes
         self.other_shards_bytes = 0

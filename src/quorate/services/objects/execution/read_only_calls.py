@@ -32,7 +32,7 @@ from quorate.services.objects.execution.result import (
     wrong_shard,
 )
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.workers.client import WorkerClient
 
 READ_RETRY_DELAY_S: Final = 0.05
@@ -65,7 +65,7 @@ class _PendingRead:
 class ReadOnlyCalls:
     """Executes read-only calls on replicated objects from this node's replica, at the requested consistency level."""
 
-    def __init__(self, store: Store, group: Group, worker: WorkerClient, gate: ReadGate) -> None:
+    def __init__(self, store: ObjectsStore, group: Group, worker: WorkerClient, gate: ReadGate) -> None:
         self._store: Final = store
         self._group: Final = group
         self._worker: Final = worker

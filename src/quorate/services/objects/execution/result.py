@@ -18,7 +18,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel, Group
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 
 R = TypeVar("R")
 
@@ -59,12 +59,12 @@ class RequestResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The revision of the object whose fields were read. It is 0 for a missing object and for a method call."""
 
 
-def session_token(store: Store, group: Group) -> SessionToken:
+def session_token(store: ObjectsStore, group: Group) -> SessionToken:
     """Return the session token for a replica's current state."""
     return SessionToken(store.ownership.version, ((store.shard, group.session_token()),))
 
 
-def result_slot(store: Store, key: str) -> int | None:
+def result_slot(store: ObjectsStore, key: str) -> int | None:
     """Return the slot to record with the result of a call or deletion, or None if the format has no slots yet."""
     return key_slot(key) if store.cluster_format >= SHARDING_FORMAT else None
 
@@ -105,7 +105,7 @@ def object_path(key: bytes) -> str:
     return f"/{target.type_name}/{quote(target.key, safe='')}"
 
 
-def too_old(store: Store, wall_ms: int = 0) -> RequestResult:
+def too_old(store: ObjectsStore, wall_ms: int = 0) -> RequestResult:
     """Return the error for a request id with an unacceptable timestamp.
 
     `wall_ms` is this node's clock. Omit it if the store has just rejected the id, because its time is more reliable.

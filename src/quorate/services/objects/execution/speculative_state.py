@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 
 ReadVersion: TypeAlias = int | bytes
 """The version of an object that was read: its revision, or the `commit_id` of the in-flight commit that wrote it."""
@@ -21,7 +21,7 @@ ReadVersion: TypeAlias = int | bytes
 class SpeculativeState:
     """A view of the store's objects, overlaid with the writes of this node's in-flight transaction commits."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: ObjectsStore) -> None:
         self._store: Final = store
         self._pending_writes: dict[bytes, tuple[bytes, bytes | None]] = {}
         """Maps an object key to the id of the latest in-flight commit that writes it, and the state that it writes."""

@@ -9,7 +9,7 @@ import msgspec
 
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.store.commands import SWEEP_FORMAT, Sweep
-from quorate.services.objects.store.store import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, ApplyResult, Store
+from quorate.services.objects.store.store import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, ApplyResult, ObjectsStore
 
 MAX_AHEAD_MS: Final = RESULT_RETENTION_MS // 2
 """The store's time is set back when it is further ahead of the leader's clock than this."""
@@ -20,7 +20,7 @@ MAX_BEHIND_MS: Final = STRICT_CLOCK_SKEW_MS // 2
 class Sweeper:
     """Proposes `Sweep` commands on the leader, which expire cached results and correct the objects store's clock."""
 
-    def __init__(self, store: Store, group: Group, is_leader: Callable[[], bool], retention_ms: int) -> None:
+    def __init__(self, store: ObjectsStore, group: Group, is_leader: Callable[[], bool], retention_ms: int) -> None:
         """`retention_ms` is how long the results of requests with opaque idempotency keys are kept."""
         self._store: Final = store
         self._group: Final = group

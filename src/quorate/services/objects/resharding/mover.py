@@ -34,7 +34,7 @@ from quorate.services.objects.routing.messages import OfferOutcome, OfferSlots, 
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
 from quorate.services.objects.store.commands import Adopt, Drain, MoveCommand, Purge, Release
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
 from quorate.services.sharded import RouterHost
 
 _log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class MovingShard(Protocol):
     def shard_id(self) -> ShardId: ...
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> ObjectsStore: ...
 
     @property
     def group(self) -> Group: ...

@@ -27,7 +27,7 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 
 PART_BYTES: Final = 256 << 10
 """A command ends with the row that reaches this size. All sizes here include `ROW_OVERHEAD_BYTES` for each row, so they
@@ -107,7 +107,7 @@ class _TableIndex:
 class SlotIndex:
     """Finds the rows of the slots that leave a store. Run `build` before using it, and `close` afterwards."""
 
-    def __init__(self, store: Store, moves: Iterable[SlotMove]) -> None:
+    def __init__(self, store: ObjectsStore, moves: Iterable[SlotMove]) -> None:
         self._store: Final = store
         self._is_moving: Final = bytearray(SLOT_COUNT)
         for move in moves:
@@ -121,7 +121,7 @@ class SlotIndex:
         self._tables: Final = self._objects, self._results, self._tasks, self._decisions
         """In the order of the fields of `Adopt` and `Purge`."""
         self._stored_ms: Final = Table()
-        """Maps the key of each opaque result to its time in `Store.opaque_index`, in place of a revision."""
+        """Maps the key of each opaque result to its time in `ObjectsStore.opaque_index`, in place of a revision."""
         self._scans: Final = [table.scan for table in self._tables]
         self._scans.append(_TableScan(store.opaque_index, self._on_opaque_change))
         self._copied_counts: Final[dict[ShardId, int]] = {}

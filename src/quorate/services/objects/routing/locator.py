@@ -29,7 +29,7 @@ from quorate.services.objects.execution.call_queues import QueuedCall
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
 from quorate.services.objects.routing.messages import FindLeader, FindShard, LeaderStatus, PeerMessenger, ShardLocation
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.sharded import RouterHost
 
 QUERY_INTERVAL_MS: Final = 100
@@ -44,7 +44,7 @@ class LocalShard(Protocol):
     """The part of `ShardFrontend` that routing needs."""
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> ObjectsStore: ...
 
     @property
     def group(self) -> Group: ...

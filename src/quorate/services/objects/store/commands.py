@@ -144,7 +144,7 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     primary_slot: Slot
     """The owner of this slot decides the outcome."""
     deadline_ms: int
-    """The attempt cannot commit once the primary's `Store.clock_ms` has passed this time."""
+    """The attempt cannot commit once the primary's `ObjectsStore.clock_ms` has passed this time."""
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -264,13 +264,13 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
-    """Gives up the slots of a move, which freezes their rows. It fails with `LOCKED` unless `Store.can_release`."""
+    """Gives up the slots of a move and freezes their rows. It fails with `LOCKED` unless `ObjectsStore.can_release`."""
 
     move: SlotMove
 
 
 class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The `Store` attributes of a move's source that its target must catch up with."""
+    """The `ObjectsStore` attributes of a move's source that its target must catch up with."""
 
     revision: _Counter
     clock_ms: _Counter
@@ -304,7 +304,7 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     tasks: list[bytes] = []
     decisions: list[bytes] = []
     stored_ms: dict[bytes, _Counter] = {}
-    """For each opaque key in `results`, its time in `Store.opaque_index`."""
+    """For each opaque key in `results`, its time in `ObjectsStore.opaque_index`."""
     is_last: bool = False
     """Whether no row is left, which ends the move on the source."""
 

@@ -106,7 +106,7 @@ MAX_RESULTS: Final = 500_000
 MAX_RESULTS_BYTES: Final = 256 << 20
 """Above either limit, the oldest results are evicted early and their request ids are rejected."""
 MAX_ABORT_RECORDS: Final = 50_000
-"""Above this number, `Store.clock_ms` advances to expire the oldest. It stands still after a leader with a fast clock,
+"""Above this number, `clock_ms` advances to expire the oldest. It stands still after a leader with a fast clock,
 so the records would otherwise accumulate until the correct time has caught up.
 """
 _TASKS_TABLE_INDEX: Final = 2
@@ -146,7 +146,7 @@ ApplyResult: TypeAlias = int | Aborted
 """The store's revision if the command was applied, and otherwise the reason why it was not."""
 
 
-class Store:
+class ObjectsStore:
     """The state machine of the objects service, which applies commits to its objects, cached results and tasks.
 
     It implements `quorate.services.api.Store`.

@@ -55,7 +55,7 @@ from quorate.services.objects.store.commands import (
     key_timestamp_ms,
     object_key,
 )
-from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import OUTBOUND_SCHEMES, QUEUE_COUNT, task_slot
 from quorate.services.objects.tasks.task_delivery import (
     MAX_DEFERRAL_MS,
@@ -119,7 +119,7 @@ class TaskScheduler:
 
     def __init__(
         self,
-        store: Store,
+        store: ObjectsStore,
         group: Group,
         worker: WorkerClient,
         call_queues: CallQueues,

@@ -24,7 +24,7 @@ from quorate.services.objects.routing.messages import (
     Vote,
 )
 from quorate.services.objects.store.commands import object_key, object_slot
-from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 from quorate.services.objects.transactions.replica import Replica
 
 MAX_RESPONSE_BYTES: Final = 1 << 20
@@ -107,7 +107,7 @@ class Participant:
         return not self._locks
 
 
-def find_changed_read(store: Store, reads: Iterable[tuple[bytes, int | bytes]]) -> Aborted | None:
+def find_changed_read(store: ObjectsStore, reads: Iterable[tuple[bytes, int | bytes]]) -> Aborted | None:
     """Return why one of the reads may be out of date, or None if all are current in this replica's applied state.
 
     A write lock counts as a change, because its transaction may already have committed on its primary.

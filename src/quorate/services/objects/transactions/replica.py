@@ -11,14 +11,14 @@ from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.call_queues import CallQueues
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.speculative_state import SpeculativeState
-from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 
 
 class Replica(Protocol):
     """The part of `ShardFrontend` that two-phase commit needs. The methods are documented there."""
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> ObjectsStore: ...
 
     @property
     def group(self) -> Group: ...

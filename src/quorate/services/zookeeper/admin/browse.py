@@ -43,7 +43,7 @@ from quorate.services.zookeeper.admin.changes import close_session, create, dele
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.znode import Znode
 
 MAX_SCANNED_EPHEMERALS: Final = 50_000
@@ -73,7 +73,7 @@ class ZnodeBrowser:
 
     def __init__(
         self,
-        store: Store,
+        store: ZooKeeperStore,
         watches: WatchManager[Connection],
         create_connection: Callable[[], Connection],
         scheduler: Scheduler,

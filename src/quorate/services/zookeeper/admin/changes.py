@@ -23,7 +23,7 @@ from quorate.net.wire.zookeeper.protocol import (
 from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.znode import is_valid_path
 
 TIMEOUT_S: Final = 10.0
@@ -88,7 +88,9 @@ async def delete(create_connection: Callable[[], Connection], path: bytes) -> st
     return await _execute(create_connection, lambda: (Op.DELETE, Delete(path).encode()), {})
 
 
-async def create(create_connection: Callable[[], Connection], store: Store, path: bytes, value: bytes) -> str | None:
+async def create(
+    create_connection: Callable[[], Connection], store: ZooKeeperStore, path: bytes, value: bytes
+) -> str | None:
     """Create a persistent znode with the ACL of its parent. Return `None` on success, otherwise the reason."""
     if not is_valid_path(path):
         return "expected an absolute znode path such as /app/config, without a trailing slash"
@@ -157,7 +159,7 @@ async def _execute(
 
 
 async def close_session(
-    create_connection: Callable[[], Connection], store: Store, session_id: int, is_holder: Callable[[], bool]
+    create_connection: Callable[[], Connection], store: ZooKeeperStore, session_id: int, is_holder: Callable[[], bool]
 ) -> str | None:
     """Take over a lock holder's session and close it.  Its client is told that the session has expired.
 

@@ -33,7 +33,7 @@ from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 PROTOCOL_VERSION: Final = "3.8.0"
 """The ZooKeeper release whose protocol is implemented. Clients use it to decide which features are available."""
@@ -53,7 +53,7 @@ T = TypeVar("T")
 class ServerView:
     """The server state and statistics that ZooKeeper's four-letter commands, such as `mntr`, report."""
 
-    store: Store
+    store: ZooKeeperStore
     group: Group
     config: FrontendConfig
     watches: WatchManager[Connection]

@@ -35,7 +35,7 @@ from quorate.services.zookeeper.store.snapshot import (
     TtlsChunk,
     ZnodeColumns,
 )
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, RESERVED_PATHS
 from quorate.services.zookeeper.store.znode import MAX_PATH_BYTES, is_valid_path
 
@@ -46,7 +46,7 @@ _LCG_MULTIPLIER: Final = 0x5DEECE66D
 _LCG_MASK: Final = (1 << 48) - 1
 
 
-def build_store(state: ReplayedState) -> Store:
+def build_store(state: ReplayedState) -> ZooKeeperStore:
     """Return a store with the znodes and sessions of `state`, and add any warnings to `state`.
 
     Raises:
@@ -68,7 +68,7 @@ def build_store(state: ReplayedState) -> Store:
     # The age of a TTL node is measured from this time, and `state` has none if no transaction follows the snapshot.
     time_ms = state.time_ms or max(node.mtime for node in tree.nodes.values())
     header = HeaderChunk(FORMAT_VERSION, zxid, time_ms, len(tree.nodes), len(sessions), len(containers), len(ttls_ms))
-    store = Store()
+    store = ZooKeeperStore()
     loader = store.restore()
     loader.load_chunk(header, SessionsChunk(sessions))
     loader.load_chunk(header, ContainersChunk(containers))

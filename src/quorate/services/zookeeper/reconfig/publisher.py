@@ -20,7 +20,7 @@ from quorate.services.api import ClusterAdmin, Group, Membership
 from quorate.services.zookeeper.reconfig.servers import Server, format_config, parse_config
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.config_znode import CONFIG_PATH, modified_zxid
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.services.zookeeper.store.znode import Znode
 
@@ -35,7 +35,7 @@ class ConfigPublisher:
 
     def __init__(
         self,
-        store: Store,
+        store: ZooKeeperStore,
         group: Group,
         cluster: ClusterAdmin,
         submit: Callable[[bytes], None],

@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Final
 
 from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 SCAN_INTERVAL_MS: Final = 30_000
 """Minimum time between the starts of two scans of the containers. A scan of very many znodes takes longer."""
@@ -43,7 +43,7 @@ class WriteAges:
 
     __slots__ = ("_samples", "_start_log_time_ms", "_thin_at")
 
-    def __init__(self, store: Store, now_ms: int) -> None:
+    def __init__(self, store: ZooKeeperStore, now_ms: int) -> None:
         self._samples = [(store.zxid, now_ms)]
         """(zxid, a time at which it had been applied), in ascending order."""
         self._start_log_time_ms = store.time_ms
@@ -111,16 +111,16 @@ class ContainerReaper:
         self._previous_scan_zxid = 0
         """The zxid at which the previous scan started. Only containers that were empty by then are deleted."""
 
-    def start(self, store: Store, now_ms: int) -> None:
+    def start(self, store: ZooKeeperStore, now_ms: int) -> None:
         """Start measuring the age of TTL nodes. Call this once the node has caught up."""
         self._ages = WriteAges(store, now_ms)
 
-    def tick(self, store: Store, now_ms: int) -> None:
+    def tick(self, store: ZooKeeperStore, now_ms: int) -> None:
         """Note the store's progress. Followers do this too, because they may become the leader."""
         if self._ages is not None and store.tree.ttls:
             self._ages.record(store.zxid, now_ms)
 
-    def find_deletions(self, store: Store, now_ms: int) -> list[bytes]:
+    def find_deletions(self, store: ZooKeeperStore, now_ms: int) -> list[bytes]:
         """Check the next batch of znodes, and return a command for each one that can be deleted."""
         tree = store.tree
         if self._container_scan.start_if_due(tree.containers, now_ms, self.scan_interval_ms):

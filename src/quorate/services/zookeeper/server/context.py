@@ -15,7 +15,7 @@ from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.server.child_lists import ChildListCache
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 LOG: Final = logging.getLogger("quorate.zookeeper")
 MAX_OUTSTANDING_WRITES: Final = 2_048
@@ -34,7 +34,7 @@ class ServerContext(Generic[C]):
     `C` is the connection type. It is a parameter so that this module does not import `connection`.
     """
 
-    def __init__(self, store: Store, group: Group, config: FrontendConfig, auth_policy: AuthPolicy) -> None:
+    def __init__(self, store: ZooKeeperStore, group: Group, config: FrontendConfig, auth_policy: AuthPolicy) -> None:
         self.store = store
         self.group = group
         self.config = config

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 
 class SchedulableConnection(Protocol):
@@ -35,7 +35,7 @@ class SchedulableConnection(Protocol):
 class ConnectionScheduler:
     """Resumes and flushes ZooKeeper connections at the end of an event loop iteration, and runs their tasks."""
 
-    def __init__(self, store: Store, scheduler: Scheduler, before_flush: Callable[[], None]) -> None:
+    def __init__(self, store: ZooKeeperStore, scheduler: Scheduler, before_flush: Callable[[], None]) -> None:
         self._store = store
         self._scheduler = scheduler
         self._before_flush = before_flush

@@ -11,7 +11,7 @@ from collections import Counter
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 SESSIONS_PER_CONNECTION: Final = 2
 """The session limit is this multiple of the connection limit, to allow for sessions whose clients have disconnected."""
@@ -24,7 +24,7 @@ RESERVE_SESSIONS_PER_HOST: Final = 60
 class SessionLimit:
     """Caps a node's ZooKeeper sessions at twice its connection limit, plus a reserve for client hosts with few."""
 
-    def __init__(self, store: Store, node: NodeId, max_connections: int) -> None:
+    def __init__(self, store: ZooKeeperStore, node: NodeId, max_connections: int) -> None:
         self._store = store
         self._node = node
         self._max_sessions = SESSIONS_PER_CONNECTION * max_connections

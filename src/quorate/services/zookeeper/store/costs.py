@@ -14,7 +14,7 @@ from quorate.common.runtime.steps import Steps, sort_keys
 WORK_PER_STEP: Final = 50
 """A command should yield after this many work units."""
 WORK_PER_APPLY: Final = 250
-"""`Store.apply` returns after about this many work units, or roughly 2 ms."""
+"""`ZooKeeperStore.apply` returns after about this many work units, or roughly 2 ms."""
 SORT_CHUNK_COST: Final = 100
 """The work units for sorting one chunk of paths in `quorate.common.runtime.steps`."""
 ACL_BYTES_PER_WORK_UNIT: Final = 32

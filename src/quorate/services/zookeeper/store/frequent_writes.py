@@ -1,6 +1,6 @@
 """Decodes and applies the most frequent ZooKeeper writes, setData and create, without a `JuteReader`.
 
-These handlers are not methods of `Store`, because that class cannot be compiled (see
+These handlers are not methods of `ZooKeeperStore`, because that class cannot be compiled (see
 `quorate.common.compilation.modules`).
 """
 

@@ -1,15 +1,15 @@
 """The replicated state machine of the ZooKeeper service: a tree of znodes and a table of sessions.
 
-`Store.apply` is deterministic: it depends only on the store, the commands and the time passed in. Every command takes
-the next zxid, even if it fails. A multi takes a single zxid, and so does the end of a session together with the
-deletion of all its ephemeral znodes.
+`ZooKeeperStore.apply` is deterministic: it depends only on the store, the commands and the time passed in. Every
+command takes the next zxid, even if it fails. A multi takes a single zxid, and so does the end of a session together
+with the deletion of all its ephemeral znodes.
 
 A session's *owner* is the node that its client is connected to, and its *epoch* is the zxid at which the client
 attached there. A command with any other epoch has no effect and fails with SESSION_MOVED. Once a client has reattached,
 the requests that it sent over its previous connection can therefore no longer take effect.
 
 From format 6 on, ACLs are checked against the identities in the command. A command that was built before the format
-changed has none, so it may do only what `world:anyone` may do (see `Store._fence_if_denied`).
+changed has none, so it may do only what `world:anyone` may do (see `ZooKeeperStore._fence_if_denied`).
 
 A multi or the end of a session can change very many znodes, so these commands are applied incrementally, over several
 calls (see `costs`). Until such a command completes, clients read the previous state (`ZnodeTree.read`), and the store's
@@ -78,7 +78,7 @@ The caller has checked that the session exists and has the right epoch.
 IncrementalHandler = Callable[[bytes, int, Identities | None, int, int], Steps[Result]]
 
 
-class Store:
+class ZooKeeperStore:
     """The ZooKeeper state machine, which applies replicated commands to the znode tree and the session table.
 
     Readers access `tree`, `sessions`, `zxid` and `time_ms` directly.

@@ -34,7 +34,7 @@ from quorate.services.etcd.rpc import auth_interceptor
 from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import apply_all, finish_compaction
 from tests.support.etcd.watch_harness import create_request, watch_harness
@@ -76,8 +76,8 @@ def auth_command(opcode: bytes, request: Message) -> bytes:
     return commands.AUTH + opcode + request.SerializeToString()
 
 
-def auth_enabled_store() -> Store:
-    store = Store()
+def auth_enabled_store() -> EtcdStore:
+    store = EtcdStore()
     permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"a")
     changes = [
         auth_command(auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
@@ -97,7 +97,7 @@ def put(key: bytes) -> bytes:
 
 
 def test_snapshot_preserves_users_roles_and_permissions() -> None:
-    store, restored = auth_enabled_store(), Store()
+    store, restored = auth_enabled_store(), EtcdStore()
     loader = restored.restore()
     for chunk in store.snapshot():
         loader.feed(chunk)
@@ -129,7 +129,7 @@ def test_checksum_detects_different_roles() -> None:
 
 def test_auth_store_has_its_own_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth_store, "MAX_AUTH_STORE_BYTES", 1_000)
-    store = Store()
+    store = EtcdStore()
     add = [auth_command(auth_store.ADD_ROLE, pb.AuthRoleAddRequest(name=f"r{number}")) for number in range(5)]
     assert [result.error for result in apply_all(store, add)] == [None] * 3 + [EtcdError.NO_SPACE] * 2
     assert (

@@ -21,13 +21,13 @@ from quorate.services.etcd.backup.bbolt_export import (
 )
 from quorate.services.etcd.backup.bbolt_import import load_state
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import apply_all, encode_command
 
 ALL_KEYS_REQUEST = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
 
-def export_database(store: Store, between_steps: Callable[[], object] = lambda: None) -> bytes:
+def export_database(store: EtcdStore, between_steps: Callable[[], object] = lambda: None) -> bytes:
     writer = DatabaseWriter(run_to_completion(build_buckets(store.export(), 7, 3)))
     for _ in writer.measure():
         between_steps()
@@ -38,13 +38,13 @@ def export_database(store: Store, between_steps: Callable[[], object] = lambda: 
     return b"".join(file)
 
 
-def import_database(file: bytes) -> Store:
-    store = Store()
+def import_database(file: bytes) -> EtcdStore:
+    store = EtcdStore()
     store.install(load_state(open_database(file)))
     return store
 
 
-def visible_state(store: Store) -> tuple[object, ...]:
+def visible_state(store: EtcdStore) -> tuple[object, ...]:
     """Return all the state that clients can observe."""
     return (
         *(store.revision, store.compacted_revision, store.size_bytes),
@@ -75,7 +75,7 @@ changes = st.one_of(
 def test_export_and_import_preserve_visible_state(
     history: list[pb.PutRequest | bytes], compacted_versions: int
 ) -> None:
-    store = Store()
+    store = EtcdStore()
     apply_all(store, [encode_command(change) for change in history], 1_000)
     store.compact_step(compacted_versions)
     file = export_database(store)
@@ -86,7 +86,7 @@ def test_export_and_import_preserve_visible_state(
 
 
 def test_export_is_isolated_from_concurrent_writes_and_compaction() -> None:
-    store, idle_store = Store(), Store()
+    store, idle_store = EtcdStore(), EtcdStore()
     for replica in (store, idle_store):
         puts = [pb.PutRequest(key=b"%d" % (number % 700), value=bytes(100)) for number in range(2_000)]
         apply_all(replica, [encode_command(put) for put in puts], 1_000)
@@ -110,7 +110,7 @@ def test_export_is_isolated_from_concurrent_writes_and_compaction() -> None:
 
 def test_import_accepts_revisions_skipped_by_etcdutl() -> None:
     """The file mimics the output of `snapshot restore --bump-revision 1000 --mark-compacted` in etcd 3.6."""
-    store = Store()
+    store = EtcdStore()
     apply_all(
         store,
         [encode_command(pb.PutRequest(key=b"a", value=b"1")), encode_command(pb.PutRequest(key=b"a", value=b"2"))],

@@ -20,7 +20,7 @@ from quorate.services.etcd.lease import Lessor, keepalive, lessor
 from quorate.services.etcd.lease.lessor import LeaseListEncoder
 from quorate.services.etcd.lease.time_to_live import TtlQuery
 from quorate.services.etcd.store import auth_store, commands
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import make_authenticator
@@ -32,7 +32,7 @@ class LessorHarness:
     """The `Lessor` of one frontend with a fake pipeline. It needs a running event loop."""
 
     def __init__(self, is_leader: bool = True) -> None:
-        self.store = Store()
+        self.store = EtcdStore()
         self.pipeline = PipelineHarness()
         self.peer_messages: list[bytes] = []
         self.pipeline.send_message = lambda node, message: self.peer_messages.append(message)  # type: ignore[method-assign]
@@ -70,7 +70,7 @@ class CountingEncoder(LeaseListEncoder):
 
     instance_count = 0
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: EtcdStore) -> None:
         CountingEncoder.instance_count += 1
         super().__init__(store)
 

@@ -10,7 +10,7 @@ from quorate.node.replication.admission import OPERATION_COST, SCANNED_PER_MS, W
 from quorate.services.api import Cost, RejectReason
 from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.store.txn import (
     MAX_COMPARE_COST,
     MAX_UNTHROTTLED_OPERATIONS,
@@ -66,7 +66,7 @@ def test_txns_with_many_operations_have_in_flight_limit_but_no_rate_limit(value_
     for name in (b"uses up the rate", b"waits for it"):
         propose(harness, name)
     harness.apply(0)
-    kv_server = KvServer(Store(), harness.writes, harness.reads, 128)
+    kv_server = KvServer(EtcdStore(), harness.writes, harness.reads, 128)
     puts = [pb.PutRequest(key=b"%d" % number, value=bytes(value_bytes)) for number in range(100)]
     message = pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]).SerializeToString()
     for _ in range(100):
@@ -125,7 +125,7 @@ def test_throttled_commands_fail_on_timeout_and_shutdown() -> None:
 
 
 def test_a_nested_compare_costs_as_much_as_its_range_has_keys() -> None:
-    harness, store = PipelineHarness(), Store()
+    harness, store = PipelineHarness(), EtcdStore()
     for number in range(MAX_COMPARE_COST // 10):
         store.apply([commands.PUT + pb.PutRequest(key=b"k%d" % number).SerializeToString()], 0)
     kv_server = KvServer(store, harness.writes, harness.reads, 128)
@@ -138,7 +138,7 @@ def test_a_nested_compare_costs_as_much_as_its_range_has_keys() -> None:
 
 def test_cost_estimate_is_omitted_for_cheap_txns_and_raised_for_range_compares() -> None:
     put = pb.RequestOp(request_put=pb.PutRequest(key=b"k"))
-    assert Store().estimate_cost(pb.TxnRequest(success=[put] * MAX_UNTHROTTLED_OPERATIONS)) is None
-    assert Store().estimate_cost(pb.TxnRequest(success=[put] * 100)) == Cost(100)
-    cost = Store().estimate_cost(pb.TxnRequest(compare=[pb.Compare(key=b"k", range_end=b"l")]))
+    assert EtcdStore().estimate_cost(pb.TxnRequest(success=[put] * MAX_UNTHROTTLED_OPERATIONS)) is None
+    assert EtcdStore().estimate_cost(pb.TxnRequest(success=[put] * 100)) == Cost(100)
+    cost = EtcdStore().estimate_cost(pb.TxnRequest(compare=[pb.Compare(key=b"k", range_end=b"l")]))
     assert cost is not None and cost.operations == MIN_SCAN_OPERATIONS and cost.scanned

@@ -13,7 +13,7 @@ from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.auth_client import AuthClient
 from tests.support.etcd.frontend_cluster import running_frontends
@@ -26,7 +26,7 @@ HISTORY_S = 3_600
 class ImmediateProposer:
     """A proposer that applies each command to the store immediately."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: EtcdStore) -> None:
         self.store = store
         self.proposals = 0
 
@@ -43,7 +43,7 @@ class CompactorHarness:
     """An `AutoCompactor` with a store in which one key can be written every simulated minute."""
 
     def __init__(self, quota_bytes: int = 1 << 30) -> None:
-        self.store = Store(quota_bytes)
+        self.store = EtcdStore(quota_bytes)
         self.proposer = ImmediateProposer(self.store)
         self.group = PipelineHarness()
         self.compactor = AutoCompactor(self.store, self.group, self.proposer, HISTORY_S * 1000, 1000)

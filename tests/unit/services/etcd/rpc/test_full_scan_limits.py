@@ -13,7 +13,7 @@ from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.rpc import maintenance
 from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, MaintenanceServer
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import put
@@ -25,7 +25,7 @@ class MaintenanceHarness:
     """Calls the Maintenance service of one node. It needs a running event loop."""
 
     def __init__(self) -> None:
-        self.store = Store()
+        self.store = EtcdStore()
         pipeline: Any = PipelineHarness()
         pipeline.describe = lambda: {"applied_index": 1}
         self._maintenance = MaintenanceServer(

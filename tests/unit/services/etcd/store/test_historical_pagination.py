@@ -9,13 +9,13 @@ import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.common import sorted_keys
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import apply, decode_result, finish_compaction, put, read
 
 DESCEND = pb.RangeRequest.DESCEND
 
 
-def delete(store: Store, key: bytes, range_end: bytes = b"") -> None:
+def delete(store: EtcdStore, key: bytes, range_end: bytes = b"") -> None:
     assert apply(store, pb.DeleteRangeRequest(key=key, range_end=range_end)).deleted
 
 
@@ -25,7 +25,7 @@ def test_pages_match_the_state_at_every_revision(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(sorted_keys, "_MAX_CHUNK_KEYS", 8)
     monkeypatch.setattr(sorted_keys, "_MERGE_THRESHOLD", 2)
     rng = random.Random(seed)
-    store = Store()
+    store = EtcdStore()
     current: dict[bytes, bytes] = {}
     states: dict[int, dict[bytes, bytes]] = {}
     for step in range(150):
@@ -59,7 +59,7 @@ def test_pages_match_the_state_at_every_revision(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize("order", [0, DESCEND])
 def test_page_at_recent_revision_does_not_scan_the_whole_range(order: Any) -> None:
     """Otherwise, a list with many pages would scan the whole range once per page."""
-    store = Store()
+    store = EtcdStore()
     for number in range(1000):
         put(store, b"k%04d" % number)
     revision = store.revision

@@ -11,7 +11,7 @@ import pytest
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.store import auth_store, commands
-from quorate.services.etcd.store.store import MAX_ALARMS, MAX_APPLY_COST, OPERATION_COST, Store
+from quorate.services.etcd.store.store import MAX_ALARMS, MAX_APPLY_COST, OPERATION_COST, EtcdStore
 from tests.support.etcd.store_helpers import (
     apply,
     apply_all,
@@ -27,8 +27,8 @@ ALL_KEYS: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
 DELETION = pb.DeleteRangeRequest(key=b"k", range_end=b"l")
 
 
-def make_store(delete_batch_size: int = 10) -> Store:
-    store = Store()
+def make_store(delete_batch_size: int = 10) -> EtcdStore:
+    store = EtcdStore()
     store.delete_batch_size = delete_batch_size
     apply(store, commands.grant(1, 100))
     for number in range(KEY_COUNT):
@@ -106,7 +106,7 @@ def test_restore_discards_partially_applied_command() -> None:
 
 
 def test_batch_of_expensive_compares_takes_several_apply_calls() -> None:
-    store = Store()
+    store = EtcdStore()
     store.apply([encode_command(pb.PutRequest(key=b"k%04d" % number, value=b"v")) for number in range(3_000)], 1)
     exists = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
     command = encode_command(
@@ -118,7 +118,7 @@ def test_batch_of_expensive_compares_takes_several_apply_calls() -> None:
 def test_batch_of_txns_with_many_operations_takes_several_apply_calls() -> None:
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"%02x" % number)) for number in range(100)]
     command = encode_command(pb.TxnRequest(success=puts))
-    assert len(Store().apply([command] * 64, 1)) <= MAX_APPLY_COST // (OPERATION_COST * 100) + 1
+    assert len(EtcdStore().apply([command] * 64, 1)) <= MAX_APPLY_COST // (OPERATION_COST * 100) + 1
 
 
 def test_batch_of_large_role_changes_takes_several_apply_calls() -> None:
@@ -127,7 +127,7 @@ def test_batch_of_large_role_changes_takes_several_apply_calls() -> None:
         request = pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)
         return commands.AUTH + auth_store.GRANT_PERMISSION + request.SerializeToString()
 
-    store = Store()
+    store = EtcdStore()
     add = commands.AUTH + auth_store.ADD_ROLE + pb.AuthRoleAddRequest(name="r").SerializeToString()
     apply_all(store, [add, *map(grant, range(1_000))])
     assert len(store.apply([*map(grant, range(100))], 1)) < 10
@@ -135,7 +135,7 @@ def test_batch_of_large_role_changes_takes_several_apply_calls() -> None:
 
 def test_number_of_alarms_is_limited() -> None:
     alarms = [pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=number) for number in range(MAX_ALARMS + 1)]
-    results = apply_all(Store(), [commands.ALARM + alarm.SerializeToString() for alarm in alarms])
+    results = apply_all(EtcdStore(), [commands.ALARM + alarm.SerializeToString() for alarm in alarms])
     assert [result.error for result in results] == [None] * MAX_ALARMS + [EtcdError.TOO_MANY_REQUESTS]
 
 
@@ -147,7 +147,7 @@ class _NonIterableList(list[Any]):
 
 
 def test_compaction_does_not_iterate_over_all_versions_of_a_key() -> None:
-    store = Store()
+    store = EtcdStore()
     apply_all(store, [encode_command(pb.PutRequest(key=b"k"))] * 100)
     apply(store, pb.CompactionRequest(revision=90))
     [shard] = [shard for shard in store._keyspace._older_shards if shard]
@@ -157,7 +157,7 @@ def test_compaction_does_not_iterate_over_all_versions_of_a_key() -> None:
 
 
 def test_applying_txn_does_not_materialize_its_range_responses() -> None:
-    store = Store()
+    store = EtcdStore()
     for number in range(100):
         put(store, b"k%04d" % number, bytes(10_000))
     ranges = pb.RequestOp(

@@ -10,7 +10,7 @@ import pytest
 from quorate.common.runtime.steps import TURN_WORK, run_to_completion, sort_keys
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.store.pinned_read import PinnedRead
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import apply, decode_result, encode_command, finish_compaction, put
 
 FULL_RANGE: dict[str, Any] = {"key": b"k", "range_end": b"l"}
@@ -19,15 +19,15 @@ VALUE, MOD, CREATE, VERSION = (getattr(pb.RangeRequest, target) for target in ("
 DESCEND = pb.RangeRequest.DESCEND
 
 
-def make_store(keys: int = KEY_COUNT) -> Store:
+def make_store(keys: int = KEY_COUNT) -> EtcdStore:
     """Return a store whose values are ordered differently from their keys."""
-    store = Store()
+    store = EtcdStore()
     puts = (pb.PutRequest(key=b"k%04d" % number, value=b"%d" % (number * 7919 % 1009)) for number in range(keys))
     store.apply([encode_command(put) for put in puts], 1)
     return store
 
 
-def mutate_randomly(store: Store, rng: random.Random) -> None:
+def mutate_randomly(store: EtcdStore, rng: random.Random) -> None:
     """Update, delete and add a few random keys."""
     for _ in range(5):
         key = b"k%04d" % rng.randrange(KEY_COUNT + 200)
@@ -37,7 +37,7 @@ def mutate_randomly(store: Store, rng: random.Random) -> None:
             apply(store, pb.DeleteRangeRequest(key=key, range_end=key[:-1] + b"\xff" if rng.random() < 0.1 else b""))
 
 
-def finish_while_mutating(store: Store, pinned_read: PinnedRead, rng: random.Random) -> Any:
+def finish_while_mutating(store: EtcdStore, pinned_read: PinnedRead, rng: random.Random) -> Any:
     steps = 0
     while pinned_read.result is None:
         mutate_randomly(store, rng)
@@ -104,7 +104,7 @@ def test_revision_is_pinned_at_the_first_step() -> None:
 
 
 def test_large_values_are_not_copied() -> None:
-    store = Store()
+    store = EtcdStore()
     for number in range(20):
         put(store, b"k%02d" % number, bytes(1 << 20))
     pinned_read = store.read(pb.RangeRequest(**FULL_RANGE))

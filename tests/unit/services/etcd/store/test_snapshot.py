@@ -14,16 +14,16 @@ import pytest
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import apply, finish_compaction, put
 
 PACK = msgspec.msgpack.encode
 UNPACK = msgspec.msgpack.decode
 
 
-def make_store() -> Store:
+def make_store() -> EtcdStore:
     """Return a store at revision 9, compacted at revision 4, with one lease that has one key."""
-    store = Store()
+    store = EtcdStore()
     apply(store, commands.grant(7, 10))
     put(store, b"a", b"1")
     put(store, b"b", b"1", lease=7)
@@ -37,14 +37,14 @@ def make_store() -> Store:
     return store
 
 
-def snapshot_chunks(store: Store, versions_per_chunk: int = 2) -> list[bytes]:
+def snapshot_chunks(store: EtcdStore, versions_per_chunk: int = 2) -> list[bytes]:
     writer = store.snapshot()
     writer.versions_per_chunk = versions_per_chunk
     return list(writer)
 
 
-def restore(chunks: list[bytes]) -> Store:
-    store = Store()
+def restore(chunks: list[bytes]) -> EtcdStore:
+    store = EtcdStore()
     loader = store.restore()
     for chunk in chunks:
         loader.feed(chunk)
@@ -64,11 +64,11 @@ def test_snapshot_round_trips_at_any_stage_of_compaction(compacted_versions: int
 
 
 def test_snapshot_of_empty_store_round_trips() -> None:
-    assert restore(snapshot_chunks(Store())).digest() == Store().digest()
+    assert restore(snapshot_chunks(EtcdStore())).digest() == EtcdStore().digest()
 
 
 def test_key_created_and_deleted_in_first_revision_round_trips() -> None:
-    store = Store()
+    store = EtcdStore()
     deletion = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"a"))
     nested = pb.RequestOp(request_txn=pb.TxnRequest(success=[deletion]))
     apply(store, pb.TxnRequest(success=[pb.RequestOp(request_put=pb.PutRequest(key=b"a")), nested]))
@@ -107,10 +107,10 @@ def test_closing_snapshot_unblocks_compaction() -> None:
 def test_restore_replaces_all_state() -> None:
     store = make_store()
     loader = store.restore()
-    for chunk in snapshot_chunks(Store()):
+    for chunk in snapshot_chunks(EtcdStore()):
         loader.feed(chunk)
     loader.finish()
-    assert store.digest() == Store().digest()
+    assert store.digest() == EtcdStore().digest()
     assert put(store, b"a") == 2
 
 
@@ -128,7 +128,7 @@ def test_restored_store_applies_commands_like_the_original() -> None:
 def test_unknown_format_is_rejected() -> None:
     """The format is checked before the other header fields, which may have different types."""
     with pytest.raises(UnknownFormatError, match="the etcd snapshot has format 2"):
-        Store().restore().feed(PACK((1, 2, "a revision of another kind")))
+        EtcdStore().restore().feed(PACK((1, 2, "a revision of another kind")))
 
 
 HEADER, LEASES, FIRST, *_ = range(10)

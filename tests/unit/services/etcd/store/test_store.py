@@ -16,7 +16,7 @@ from quorate.net.wire.etcd.fast_encode import bytes_field, read_two_fields, vari
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
-from quorate.services.etcd.store.store import CompactedError, Store
+from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from quorate.services.etcd.store.txn import is_read_only
 from tests.support.etcd.frontend_fakes import PipelineHarness
 from tests.support.etcd.recorded_call import RecordedCall
@@ -32,11 +32,11 @@ from tests.support.etcd.store_helpers import (
 )
 
 
-def delete(store: Store, key: bytes, range_end: bytes = b"", **options: Any) -> Any:
+def delete(store: EtcdStore, key: bytes, range_end: bytes = b"", **options: Any) -> Any:
     return apply(store, pb.DeleteRangeRequest(key=key, range_end=range_end, **options))
 
 
-def compact(store: Store, revision: int) -> Any:
+def compact(store: EtcdStore, revision: int) -> Any:
     return apply(store, pb.CompactionRequest(revision=revision))
 
 
@@ -51,13 +51,13 @@ def operation(request: Any) -> pb.RequestOp:
     return pb.RequestOp(request_txn=request)
 
 
-def txn(store: Store, *requests: Any, compare: tuple[pb.Compare, ...] = ()) -> Any:
+def txn(store: EtcdStore, *requests: Any, compare: tuple[pb.Compare, ...] = ()) -> Any:
     return apply(store, pb.TxnRequest(compare=compare, success=map(operation, requests)))
 
 
 @pytest.fixture
-def store() -> Store:
-    return Store()
+def store() -> EtcdStore:
+    return EtcdStore()
 
 
 # --- Encoding ---------------------------------------------------------------------------------
@@ -101,7 +101,7 @@ def test_fast_put_decoding_matches_protobuf(key: bytes, value_bytes: int) -> Non
         b"t" + b"\x12\x04\x22\x02\x12\x01" * 3,
     ],
 )
-def test_malformed_command_returns_error_and_changes_nothing(store: Store, command: bytes) -> None:
+def test_malformed_command_returns_error_and_changes_nothing(store: EtcdStore, command: bytes) -> None:
     put(store, b"a")
     before = store.digest()
     (result,) = store.apply([command], store.time_ms)
@@ -111,17 +111,17 @@ def test_malformed_command_returns_error_and_changes_nothing(store: Store, comma
 
 @given(st.lists(st.builds(bytes.__add__, st.sampled_from([b"p", b"d", b"t", b"c", b"g", b"r", b"e"]), st.binary())))
 def test_apply_never_raises_on_arbitrary_bytes(commands_: list[bytes]) -> None:
-    assert len(Store().apply(commands_, 1)) == len(commands_)
+    assert len(EtcdStore().apply(commands_, 1)) == len(commands_)
 
 
-def test_too_deeply_nested_txn_is_rejected(store: Store) -> None:
+def test_too_deeply_nested_txn_is_rejected(store: EtcdStore) -> None:
     request = b""
     for _ in range(60):
         request = bytes_field(2, bytes_field(4, request))
     assert apply(store, commands.TXN + request) is EtcdError.MALFORMED
 
 
-def test_put_with_unusual_field_order_is_applied(store: Store) -> None:
+def test_put_with_unusual_field_order_is_applied(store: EtcdStore) -> None:
     """The last occurrence of a repeated field wins, and unknown fields are skipped."""
     store.apply([b"p" + b"\x12\x01v\x0a\x01x\x0a\x01k\x78\x01"], 1)
     assert keys_and_values(store, b"k") == [(b"k", b"v")]
@@ -130,7 +130,7 @@ def test_put_with_unusual_field_order_is_applied(store: Store) -> None:
 # --- Ranges -----------------------------------------------------------------------------------
 
 
-def test_unbounded_range_returns_all_keys_from_start_key(store: Store) -> None:
+def test_unbounded_range_returns_all_keys_from_start_key(store: EtcdStore) -> None:
     for key in (b"a", b"b", b"c"):
         put(store, key)
     assert [key for key, _ in keys_and_values(store, b"b", b"\0")] == [b"b", b"c"]
@@ -138,7 +138,7 @@ def test_unbounded_range_returns_all_keys_from_start_key(store: Store) -> None:
     assert read(store, b"c", b"a").count == 0
 
 
-def test_count_covers_whole_range_and_more_reflects_limit(store: Store) -> None:
+def test_count_covers_whole_range_and_more_reflects_limit(store: EtcdStore) -> None:
     for number in range(5):
         put(store, b"key%d" % number)
     response = read(store, b"key", b"kez", limit=2)
@@ -149,7 +149,7 @@ def test_count_covers_whole_range_and_more_reflects_limit(store: Store) -> None:
     assert ([kv.key for kv in response.kvs], response.more, response.count) == ([b"key3", b"key4"], False, 5)
 
 
-def test_sort_ties_are_in_ascending_key_order_in_both_directions(store: Store) -> None:
+def test_sort_ties_are_in_ascending_key_order_in_both_directions(store: EtcdStore) -> None:
     for key in (b"c", b"a", b"b", b"a"):
         put(store, key)
     by_version = {"sort_target": pb.RangeRequest.VERSION}
@@ -158,14 +158,14 @@ def test_sort_ties_are_in_ascending_key_order_in_both_directions(store: Store) -
     assert [kv.key for kv in read(store, b"a", b"z", **descending).kvs] == [b"a", b"b", b"c"]
 
 
-def test_historical_read_has_current_revision_in_header(store: Store) -> None:
+def test_historical_read_has_current_revision_in_header(store: EtcdStore) -> None:
     first = put(store, b"a", b"1")
     put(store, b"a", b"2")
     response = read(store, b"a", revision=first)
     assert (response.kvs[0].value, response.header.revision) == (b"1", 3)
 
 
-def test_deleted_key_is_visible_at_earlier_revision(store: Store) -> None:
+def test_deleted_key_is_visible_at_earlier_revision(store: EtcdStore) -> None:
     revision = put(store, b"a", b"1")
     delete(store, b"a")
     put(store, b"b")
@@ -174,7 +174,7 @@ def test_deleted_key_is_visible_at_earlier_revision(store: Store) -> None:
     assert read(store, b"a").count == 0
 
 
-def test_recreated_key_resets_version_and_create_revision(store: Store) -> None:
+def test_recreated_key_resets_version_and_create_revision(store: EtcdStore) -> None:
     put(store, b"a")
     put(store, b"a")
     delete(store, b"a")
@@ -186,7 +186,7 @@ def test_recreated_key_resets_version_and_create_revision(store: Store) -> None:
 # --- Puts and deletions -----------------------------------------------------------------------
 
 
-def test_commands_that_change_no_key_do_not_advance_revision(store: Store) -> None:
+def test_commands_that_change_no_key_do_not_advance_revision(store: EtcdStore) -> None:
     put(store, b"a")
     assert delete(store, b"x", b"z").header.revision == 2
     assert txn(store, pb.RangeRequest(key=b"a")).header.revision == 2
@@ -196,14 +196,14 @@ def test_commands_that_change_no_key_do_not_advance_revision(store: Store) -> No
 
 
 @pytest.mark.parametrize("options", [{"ignore_value": True}, {"ignore_lease": True}])
-def test_ignore_value_or_lease_fails_for_missing_key(store: Store, options: dict[str, Any]) -> None:
+def test_ignore_value_or_lease_fails_for_missing_key(store: EtcdStore, options: dict[str, Any]) -> None:
     assert apply(store, pb.PutRequest(key=b"a", **options)) is EtcdError.KEY_NOT_FOUND
     put(store, b"a")
     delete(store, b"a")
     assert apply(store, pb.PutRequest(key=b"a", **options)) is EtcdError.KEY_NOT_FOUND
 
 
-def test_delete_range_uses_one_revision_and_key_order(store: Store) -> None:
+def test_delete_range_uses_one_revision_and_key_order(store: EtcdStore) -> None:
     for key in (b"b", b"c", b"a"):
         put(store, key)
     response = delete(store, b"a", b"z", prev_kv=True)
@@ -221,7 +221,7 @@ def compare(key: bytes, range_end: bytes = b"", **fields: Any) -> pb.Compare:
     return pb.Compare(key=key, range_end=range_end, **fields)
 
 
-def test_txn_read_sees_preceding_writes(store: Store) -> None:
+def test_txn_read_sees_preceding_writes(store: EtcdStore) -> None:
     put(store, b"a", b"old")
     read_op = pb.RangeRequest(key=b"a")
     read_at_start = pb.RangeRequest(key=b"a", revision=2)
@@ -234,13 +234,13 @@ def test_txn_read_sees_preceding_writes(store: Store) -> None:
     assert response.header.revision == 3
 
 
-def test_nested_compare_does_not_see_preceding_writes(store: Store) -> None:
+def test_nested_compare_does_not_see_preceding_writes(store: EtcdStore) -> None:
     nested = pb.TxnRequest(compare=[compare(b"a", target=pb.Compare.VERSION, version=0)])
     response = txn(store, pb.PutRequest(key=b"a"), nested)
     assert response.responses[1].response_txn.succeeded
 
 
-def test_consecutive_txn_puts_each_get_a_response(store: Store) -> None:
+def test_consecutive_txn_puts_each_get_a_response(store: EtcdStore) -> None:
     put(store, b"b", b"old")
     plain = [pb.RequestOp(request_put=pb.PutRequest(key=key, value=b"new")) for key in (b"a", b"c", b"d", b"e")]
     with_prev_kv = pb.RequestOp(request_put=pb.PutRequest(key=b"b", prev_kv=True))
@@ -253,13 +253,13 @@ def test_consecutive_txn_puts_each_get_a_response(store: Store) -> None:
     assert [kv.version for kv in read(store, b"a", b"z").kvs] == [1, 2, 1, 1, 1]
 
 
-def test_nested_txn_has_empty_header(store: Store) -> None:
+def test_nested_txn_has_empty_header(store: EtcdStore) -> None:
     response = txn(store, pb.TxnRequest(success=[operation(pb.PutRequest(key=b"a"))]))
     nested = response.responses[0].response_txn
     assert nested.HasField("header") and nested.header == pb.ResponseHeader()
 
 
-def test_range_compare_checks_every_key_and_treats_empty_range_as_missing_key(store: Store) -> None:
+def test_range_compare_checks_every_key_and_treats_empty_range_as_missing_key(store: EtcdStore) -> None:
     is_first = {"target": pb.Compare.VERSION, "version": 1}
     put(store, b"a1")
     put(store, b"a2")
@@ -270,7 +270,7 @@ def test_range_compare_checks_every_key_and_treats_empty_range_as_missing_key(st
     assert not txn(store, compare=(compare(b"x", b"z", **is_first),)).succeeded
 
 
-def test_compares_above_cost_limit_are_rejected(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compares_above_cost_limit_are_rejected(store: EtcdStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.services.etcd.store.txn.MAX_COMPARE_COST", 5)
     for key in (b"a", b"b", b"c"):
         put(store, key, bytes(1024))
@@ -290,7 +290,7 @@ def test_compares_above_cost_limit_are_rejected(store: Store, monkeypatch: pytes
 
 
 @pytest.fixture
-def large_range(store: Store, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
+def large_range(store: EtcdStore, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
     """Return a compare that holds for 20 keys, which is too many to compare in one step."""
     for name, value in {"MAX_COMPARE_COST": 5, "COMPARE_COST_PER_STEP": 3, "MAX_STEPPED_COMPARE_COST": 70}.items():
         monkeypatch.setattr(f"quorate.services.etcd.store.txn.{name}", value)
@@ -300,7 +300,7 @@ def large_range(store: Store, monkeypatch: pytest.MonkeyPatch) -> pb.Compare:
     return compare(b"k", b"l", target=pb.Compare.VERSION, version=1)
 
 
-def test_large_compares_run_in_steps_from_format_4_on(store: Store, large_range: pb.Compare) -> None:
+def test_large_compares_run_in_steps_from_format_4_on(store: EtcdStore, large_range: pb.Compare) -> None:
     write = pb.PutRequest(key=b"done", value=b"1")
     absent = compare(b"x", target=pb.Compare.VERSION, version=1)
     nested = [pb.TxnRequest(compare=[item]) for item in (absent, large_range, absent)]
@@ -317,7 +317,7 @@ def test_large_compares_run_in_steps_from_format_4_on(store: Store, large_range:
     assert not txn(store, write, compare=(large_range,) * 2).succeeded
 
 
-def test_large_compares_of_a_read_only_transaction_see_one_revision(store: Store, large_range: pb.Compare) -> None:
+def test_large_compares_of_a_read_only_transaction_see_one_revision(store: EtcdStore, large_range: pb.Compare) -> None:
     reads = pb.RangeRequest(key=b"k19"), pb.RangeRequest(key=b"k", range_end=b"l")
     pinned_read, revision = (
         store.txn(pb.TxnRequest(compare=[large_range], success=map(operation, reads))),
@@ -335,11 +335,11 @@ def test_large_compares_of_a_read_only_transaction_see_one_revision(store: Store
 
 
 @pytest.mark.parametrize("result", range(4))
-def test_value_compare_always_fails_for_missing_key(store: Store, result: Any) -> None:
+def test_value_compare_always_fails_for_missing_key(store: EtcdStore, result: Any) -> None:
     assert not txn(store, compare=(compare(b"a", target=pb.Compare.VALUE, value=b"", result=result),)).succeeded
 
 
-def test_compare_with_operand_for_another_target_uses_zero(store: Store) -> None:
+def test_compare_with_operand_for_another_target_uses_zero(store: EtcdStore) -> None:
     put(store, b"a")
     mismatch = compare(b"a", target=pb.Compare.VERSION, mod_revision=1)
     assert not txn(store, compare=(mismatch,)).succeeded
@@ -358,7 +358,7 @@ def test_compare_with_operand_for_another_target_uses_zero(store: Store) -> None
         (pb.TxnRequest(success=[pb.RequestOp()]), EtcdError.KEY_NOT_FOUND),
     ],
 )
-def test_error_in_nested_operation_fails_the_whole_txn(store: Store, request_: Any, error: EtcdError) -> None:
+def test_error_in_nested_operation_fails_the_whole_txn(store: EtcdStore, request_: Any, error: EtcdError) -> None:
     """Revision 5 is the one that the transaction itself would create."""
     for _ in range(3):
         put(store, b"a")
@@ -369,7 +369,7 @@ def test_error_in_nested_operation_fails_the_whole_txn(store: Store, request_: A
     assert store.digest() == before
 
 
-def test_error_in_untaken_branch_is_ignored(store: Store) -> None:
+def test_error_in_untaken_branch_is_ignored(store: EtcdStore) -> None:
     invalid_operations = [
         operation(pb.PutRequest(key=b"x", lease=9)),
         operation(pb.RangeRequest(key=b"x", revision=99)),
@@ -378,7 +378,7 @@ def test_error_in_untaken_branch_is_ignored(store: Store) -> None:
     assert response.succeeded and store.revision == 2
 
 
-def test_key_written_twice_in_txn_has_only_its_last_state_at_that_revision(store: Store) -> None:
+def test_key_written_twice_in_txn_has_only_its_last_state_at_that_revision(store: EtcdStore) -> None:
     """Validation rejects this within one transaction, but permits a put and then a deletion in nested ones."""
     nested = pb.TxnRequest(success=[operation(pb.DeleteRangeRequest(key=b"a"))])
     put(store, b"a", b"before")
@@ -390,13 +390,13 @@ def test_key_written_twice_in_txn_has_only_its_last_state_at_that_revision(store
     assert before is not None and before.value == b"before"
 
 
-def test_ignore_value_keeps_value_deleted_earlier_in_same_txn(store: Store) -> None:
+def test_ignore_value_keeps_value_deleted_earlier_in_same_txn(store: EtcdStore) -> None:
     put(store, b"a", b"kept")
     txn(store, pb.DeleteRangeRequest(key=b"a"), pb.PutRequest(key=b"a", ignore_value=True))
     assert keys_and_values(store, b"a") == [(b"a", b"kept")]
 
 
-def test_txn_is_read_only_if_both_branches_contain_only_ranges(store: Store) -> None:
+def test_txn_is_read_only_if_both_branches_contain_only_ranges(store: EtcdStore) -> None:
     read_op, write_op = operation(pb.RangeRequest(key=b"a")), operation(pb.PutRequest(key=b"a"))
     assert is_read_only(pb.TxnRequest(success=[read_op], failure=[read_op]))
     assert not is_read_only(pb.TxnRequest(success=[read_op], failure=[write_op]))
@@ -411,7 +411,7 @@ def test_txn_is_read_only_if_both_branches_contain_only_ranges(store: Store) -> 
 # --- Compaction -------------------------------------------------------------------------------
 
 
-def test_compaction_rejects_older_reads_but_keeps_its_own_revision(store: Store) -> None:
+def test_compaction_rejects_older_reads_but_keeps_its_own_revision(store: EtcdStore) -> None:
     for value in (b"1", b"2", b"3"):
         put(store, b"a", value)
     assert compact(store, 5) is EtcdError.FUTURE_REVISION
@@ -428,14 +428,14 @@ def test_compaction_rejects_older_reads_but_keeps_its_own_revision(store: Store)
         store.get_at(b"a", 2)
 
 
-def test_new_store_can_be_compacted_at_revision_zero_once(store: Store) -> None:
+def test_new_store_can_be_compacted_at_revision_zero_once(store: EtcdStore) -> None:
     """This matches etcd, whose compacted revision starts at -1."""
     assert compact(store, -1) is EtcdError.COMPACTED
     assert compact(store, 0).header.revision == 1
     assert compact(store, 0) is EtcdError.COMPACTED
 
 
-def test_tombstone_is_kept_until_a_later_revision_is_compacted(store: Store) -> None:
+def test_tombstone_is_kept_until_a_later_revision_is_compacted(store: EtcdStore) -> None:
     """A watch that starts at the compacted revision must still receive the deletion."""
     put(store, b"a", b"1")
     put(store, b"b")
@@ -451,7 +451,7 @@ def test_tombstone_is_kept_until_a_later_revision_is_compacted(store: Store) -> 
     assert store.stats()["versions"] == 1
 
 
-def test_version_before_is_none_if_previous_revision_is_compacted(store: Store) -> None:
+def test_version_before_is_none_if_previous_revision_is_compacted(store: EtcdStore) -> None:
     put(store, b"a", b"1")
     put(store, b"a", b"2")
     put(store, b"a", b"3")
@@ -461,7 +461,7 @@ def test_version_before_is_none_if_previous_revision_is_compacted(store: Store) 
     assert store.version_before(third) == second
 
 
-def test_compaction_frees_all_obsolete_versions(store: Store) -> None:
+def test_compaction_frees_all_obsolete_versions(store: EtcdStore) -> None:
     for _ in range(3):
         for number in range(3000):
             put(store, b"key%d" % number)
@@ -480,7 +480,7 @@ def test_compaction_frees_all_obsolete_versions(store: Store) -> None:
     assert store.digest()
 
 
-def test_remaining_keys_are_readable_after_compacting_many_deletions(store: Store) -> None:
+def test_remaining_keys_are_readable_after_compacting_many_deletions(store: EtcdStore) -> None:
     """The key index shrinks during the compaction."""
     for number in range(30_000):
         put(store, b"key%05d" % number)
@@ -492,7 +492,7 @@ def test_remaining_keys_are_readable_after_compacting_many_deletions(store: Stor
     assert all(keys_and_values(store, b"key%05d" % number) for number in range(29_000, 30_000))
 
 
-def test_unfinished_compaction_continues_into_the_next_one(store: Store) -> None:
+def test_unfinished_compaction_continues_into_the_next_one(store: EtcdStore) -> None:
     for number in range(10):
         put(store, b"%d" % number)
         put(store, b"0")
@@ -506,7 +506,7 @@ def test_unfinished_compaction_continues_into_the_next_one(store: Store) -> None
 # --- Leases -----------------------------------------------------------------------------------
 
 
-def test_lease_grant_returns_ttl_and_rejects_duplicate_id(store: Store) -> None:
+def test_lease_grant_returns_ttl_and_rejects_duplicate_id(store: EtcdStore) -> None:
     response = apply(store, commands.grant(7, 10))
     assert (response.ID, response.TTL) == (7, 10)
     assert [(change.lease.lease_id, change.granted) for change in store.lease_changes] == [(7, True)]
@@ -518,7 +518,7 @@ def test_lease_grant_returns_ttl_and_rejects_duplicate_id(store: Store) -> None:
     assert apply(store, commands.grant(-5, 10)).ID == -5
 
 
-def test_revoke_deletes_attached_keys_in_one_revision_in_key_order(store: Store) -> None:
+def test_revoke_deletes_attached_keys_in_one_revision_in_key_order(store: EtcdStore) -> None:
     apply(store, commands.grant(7, 10))
     for key in (b"c", b"a", b"b"):
         put(store, key, lease=7)
@@ -535,7 +535,7 @@ def test_revoke_deletes_attached_keys_in_one_revision_in_key_order(store: Store)
     assert not store.leases
 
 
-def test_key_is_attached_to_the_lease_of_its_last_put(store: Store) -> None:
+def test_key_is_attached_to_the_lease_of_its_last_put(store: EtcdStore) -> None:
     apply(store, commands.grant(7, 10))
     apply(store, commands.grant(8, 10))
     put(store, b"moved", lease=7)
@@ -551,7 +551,7 @@ def test_key_is_attached_to_the_lease_of_its_last_put(store: Store) -> None:
     assert [key for key, _ in keys_and_values(store, b"\0", b"\0")] == [b"freed", b"moved"]
 
 
-def test_stale_expiry_does_not_affect_new_lease_with_same_id(store: Store) -> None:
+def test_stale_expiry_does_not_affect_new_lease_with_same_id(store: EtcdStore) -> None:
     apply(store, commands.grant(7, 10))
     first = store.leases[7].epoch
     apply(store, commands.revoke(7))
@@ -563,7 +563,7 @@ def test_stale_expiry_does_not_affect_new_lease_with_same_id(store: Store) -> No
     assert not store.leases and not keys_and_values(store, b"a")
 
 
-def test_put_with_unknown_lease_fails(store: Store) -> None:
+def test_put_with_unknown_lease_fails(store: EtcdStore) -> None:
     assert apply(store, pb.PutRequest(key=b"a", lease=7)) is EtcdError.LEASE_NOT_FOUND
     assert store.revision == 1
 
@@ -573,7 +573,7 @@ def test_put_with_unknown_lease_fails(store: Store) -> None:
 
 def test_local_quota_does_not_affect_apply() -> None:
     """Regression test: raising the quota one node at a time used to make the replicas diverge."""
-    stores = [Store(quota_bytes) for quota_bytes in (1_000, 1 << 30)]
+    stores = [EtcdStore(quota_bytes) for quota_bytes in (1_000, 1 << 30)]
     puts = [pb.PutRequest(key=b"a", value=bytes(300)), pb.PutRequest(key=b"b", value=bytes(300), prev_kv=True)]
     batch: list[Message | bytes] = [
         *puts,
@@ -588,7 +588,7 @@ def test_local_quota_does_not_affect_apply() -> None:
 class ImmediateProposer:
     """A `Proposer` that applies each command to the store immediately."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: EtcdStore) -> None:
         self._store = store
 
     def propose(self, command: bytes, waiter: Any, cost: object = None) -> None:
@@ -599,7 +599,7 @@ class ImmediateProposer:
 
 
 def test_full_store_accepts_puts_again_after_delete_and_compaction() -> None:
-    store = Store(quota_bytes=100_000)
+    store = EtcdStore(quota_bytes=100_000)
     server: Any = KvServer(store, ImmediateProposer(store), PipelineHarness().reads, 128)
 
     def error_message(handler: Any, request: Message) -> str:
@@ -622,7 +622,7 @@ def test_full_store_accepts_puts_again_after_delete_and_compaction() -> None:
     assert error_message(server.put, pb.PutRequest(key=b"a", value=value)) == ""
 
 
-def test_store_size_accounts_for_lease_memory(store: Store) -> None:
+def test_store_size_accounts_for_lease_memory(store: EtcdStore) -> None:
     """Otherwise, a client could exhaust the memory with leases long before it reaches the quota."""
     grants = [commands.grant(number << 40, 60) for number in range(1, 5001)]
     tracemalloc.start()

@@ -31,7 +31,7 @@ from quorate.services.etcd.mvcc import read_view, revision_log
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.snapshot import SnapshotWriter
-from quorate.services.etcd.store.store import CompactedError, Store
+from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from tests.support.etcd.store_helpers import RESPONSE_TYPES, apply_all, decode_result, encode_command
 from tests.support.etcd.store_model import ModelError, StoreModel
 from tests.support.marks import thorough
@@ -158,16 +158,16 @@ class StoreMachine(RuleBasedStateMachine):
     @initialize(is_incremental=st.booleans())
     def inject(self, is_incremental: bool) -> None:
         self.model = StoreModel()
-        self.first = self.make_incremental_store() if is_incremental else Store()
+        self.first = self.make_incremental_store() if is_incremental else EtcdStore()
         self.second = self.make_incremental_store()
         self.time_ms = 0
         self.snapshot: OpenSnapshot | None = None
         self.pending_reads: list[tuple[PinnedRead, type[Message], Any]] = []
         """The reads in progress, each with its response type and expected response."""
 
-    def make_incremental_store(self) -> Store:
+    def make_incremental_store(self) -> EtcdStore:
         """Return a store that deletes only one key per step."""
-        store = Store()
+        store = EtcdStore()
         store.delete_batch_size = 1
         return store
 
@@ -385,7 +385,7 @@ def test_batch_is_equivalent_to_applying_its_commands_one_by_one(
     batch: list[bytes], has_alarm: bool, data: st.DataObject
 ) -> None:
     """Consecutive plain puts take a batched fast path, and an alarm must reject all of them."""
-    batched, one_by_one = Store(), Store()
+    batched, one_by_one = EtcdStore(), EtcdStore()
     batch = [commands.grant(1, 10), *batch]
     if has_alarm:
         alarm = commands.ALARM + pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE").SerializeToString()
@@ -396,7 +396,7 @@ def test_batch_is_equivalent_to_applying_its_commands_one_by_one(
     assert [lease.keys for lease in batched.leases.values()] == [lease.keys for lease in one_by_one.leases.values()]
     compaction = encode_command(pb.CompactionRequest(revision=data.draw(st.integers(1, batched.revision))))
     assert batched.apply([compaction], 2) == one_by_one.apply([compaction], 2)
-    restored = Store()
+    restored = EtcdStore()
     loader = restored.restore()
     for part in batched.snapshot():
         loader.feed(part)

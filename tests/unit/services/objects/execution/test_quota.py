@@ -10,7 +10,7 @@ import pytest
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import Commit, Task
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
 from tests.support.objects_cluster import APPLES, PEARS, Cluster, sharded_cluster
 
@@ -81,7 +81,7 @@ def test_tasks_over_quota_do_not_block_a_task_that_frees_space() -> None:
 
 
 def test_replacing_a_named_task_is_allowed_over_quota() -> None:
-    store = Store()
+    store = ObjectsStore()
     timer, other = (Commit((), tasks=(Task(TaskSpec(1, "/cell/a/add", b"{}", name=name)),)) for name in "ab")
     store.apply([msgspec.msgpack.encode(timer)], 0)
     assert not Quota(store, 1).rejects(timer) and Quota(store, 1).rejects(other)

@@ -21,7 +21,7 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.execution.result import ObjectReadOptions
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.objects_cluster import Cluster
 
 Action = Literal["write", "read", "fail", "schedule", "schedule_far", "cancel", "delete"]
@@ -193,7 +193,7 @@ async def send_random_request(
     return ((step, msgspec.json.decode(result.value, type=Seen)),)
 
 
-async def read_final(frontend: ObjectsRouter, store: Store, key: str) -> tuple[Seen, set[str]]:
+async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> tuple[Seen, set[str]]:
     """Return the stored state of an object, and the ids of the tasks that it still has."""
     target = ObjectName("log", key)
     read_result = await frontend.call(target, "", b"{}", read_options=ObjectReadOptions())
@@ -207,7 +207,7 @@ async def read_final(frontend: ObjectsRouter, store: Store, key: str) -> tuple[S
 def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
     group = cluster.nodes.group(cluster.leader)
-    assert group is not None and isinstance(group.store, Store)
+    assert group is not None and isinstance(group.store, ObjectsStore)
     frontend, store = cluster.frontend(cluster.leader), group.store
 
     async def run_round(keys: Sequence[str], mixed: bool) -> None:

@@ -28,7 +28,7 @@ from quorate.services.objects.store.commands import (
     object_key,
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot
-from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
 CELLS = [ObjectName("cell", f"{number:02}") for number in range(24)]
@@ -49,7 +49,7 @@ def new_cluster(node_count: int = 3, seed: int = 0) -> Cluster:
     return cluster
 
 
-def stores(cluster: Cluster) -> list[Store]:
+def stores(cluster: Cluster) -> list[ObjectsStore]:
     shards = next(iter(cluster.routers().values())).locator.map.groups
     return [cluster.shard(cluster.leader_of(shard), shard).store for shard in shards]
 

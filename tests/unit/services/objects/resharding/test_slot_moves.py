@@ -37,7 +37,7 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, Store
+from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
 
 START_MS = 1_800_000_000_000
 OPAQUE_RETENTION_MS = 200_000
@@ -45,13 +45,13 @@ KEYS = [object_key(ObjectName("cell", key)) for key in [*"abcdef", "{a}1", "{a}2
 EVERYTHING = SlotMove(1, 0, 1, 0, SLOT_COUNT)
 
 
-def new_store(shard: int) -> Store:
-    store = Store(shard)
+def new_store(shard: int) -> ObjectsStore:
+    store = ObjectsStore(shard)
     store.cluster_format = SHARDING_FORMAT
     return store
 
 
-def apply(store: Store, command: Command, time_ms: int = START_MS) -> ApplyResult:
+def apply(store: ObjectsStore, command: Command, time_ms: int = START_MS) -> ApplyResult:
     return store.apply([msgspec.msgpack.encode(command)], max(time_ms, store.log_time_ms))[0]
 
 
@@ -68,13 +68,13 @@ def request(request_id: str, slot: int, value: bytes = b"") -> Commit:
     return Commit((), results=((make_result_key(request_id), result),), slot=slot)
 
 
-def built_index(store: Store) -> SlotIndex:
+def built_index(store: ObjectsStore) -> SlotIndex:
     index = SlotIndex(store, [EVERYTHING])
     list(index.build())
     return index
 
 
-def move_slots(source: Store, target: Store, move: SlotMove) -> None:
+def move_slots(source: ObjectsStore, target: ObjectsStore, move: SlotMove) -> None:
     index = built_index(source)
     assert reason_of(apply(source, Release(move))) is None
     for part in index.parts(move):
@@ -248,7 +248,7 @@ class Model:
         assert timers == {body: owner for body, owner in self.timers.items() if owner in served}
 
 
-def slots_with_rows(store: Store) -> set[int]:
+def slots_with_rows(store: ObjectsStore) -> set[int]:
     return {
         *map(object_slot, rows_of(store.objects)),
         *map(task_row_slot, rows_of(store.tasks).values()),

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.common.errors import CommandError
+from quorate.cli.common.errors import CliError
 from quorate.cli.main import main
 from quorate.cli.ops.migration.zookeeper_data_dir import LoadedDataDir, load_zookeeper_dir
 from quorate.net.wire.zookeeper.errors import ErrorCode
@@ -164,7 +164,7 @@ def test_truncated_newest_log_is_refused_unless_forced(directory: Path) -> None:
     content, (offset, _) = log.read_bytes(), records(log)[-2]
     for size in (0, 16, offset, offset + 4, offset + 12, offset + 30):
         log.write_bytes(content[:size])
-        with pytest.raises(CommandError, match=f"{log} is truncated"):
+        with pytest.raises(CliError, match=f"{log} is truncated"):
             load(directory)
     result = CliRunner().invoke(main, ["snapshot", "inspect", str(directory), "--skip-hash-check"])
     assert result.exit_code == 0 and f"WARNING: {log} is truncated" in result.output
@@ -174,7 +174,7 @@ def test_no_flipped_bit_in_a_record_is_taken_for_the_end_of_the_log(directory: P
     log = files(directory, "log")[-1]
     for offset, transaction in records(log)[-2:]:
         for position in (*range(offset, offset + 14), offset + 12 + len(transaction)):
-            with pytest.raises(CommandError, match=f"{log} is corrupt"):
+            with pytest.raises(CliError, match=f"{log} is corrupt"):
                 load(flip(log, position, 4).parent)
             flip(log, position, 4)
 
@@ -246,7 +246,7 @@ def test_damaged_directory_is_refused_without_writing(directory: Path, tmp_path:
 
 def test_log_directory_without_logs_is_refused(directory: Path, tmp_path: Path) -> None:
     keep_first_snapshot(remove_all(directory, "log"))
-    with pytest.raises(CommandError, match="has no log"):
+    with pytest.raises(CliError, match="has no log"):
         load(directory, tmp_path)
 
 
@@ -269,7 +269,7 @@ def test_ttl_nodes_age_if_no_transaction_follows_the_snapshot(directory: Path) -
 def test_separate_log_directory(directory: Path, tmp_path: Path) -> None:
     log_dir = tmp_path / "log" / "version-2"
     log_dir.mkdir(parents=True)
-    with pytest.raises(CommandError, match="outside the log directory"):
+    with pytest.raises(CliError, match="outside the log directory"):
         load(directory, log_dir)
     for log in files(directory, "log"):
         log.rename(log_dir / log.name)

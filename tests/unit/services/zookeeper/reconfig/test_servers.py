@@ -11,7 +11,7 @@ from quorate.services.api import Member, Membership, MembershipChanges
 from quorate.services.zookeeper.reconfig.servers import format_config, parse_config, plan_changes
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.config_znode import CONFIG_PATH
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 MEMBERSHIP = Membership(
     26,
@@ -85,7 +85,7 @@ def test_invalid_request_is_rejected(arguments: dict[str, bytes]) -> None:
 
 
 def test_publication_is_conditional_and_does_not_survive_a_restore() -> None:
-    store = Store()
+    store = ZooKeeperStore()
     empty_bytes = store.tree.data_bytes
     assert store.apply([commands.publish_config(0, TEXT)], 1)[0][0] == ErrorCode.UNIMPLEMENTED
     store.cluster_format = ZOOKEEPER_ACL_FORMAT

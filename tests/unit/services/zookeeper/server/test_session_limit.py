@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from quorate.services.zookeeper.server.session_limit import SessionLimit
 from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 NODE = 1
 
 
-def open_until_limit(store: Store, limit: SessionLimit, host: str) -> list[int]:
+def open_until_limit(store: ZooKeeperStore, limit: SessionLimit, host: str) -> list[int]:
     """Open sessions from `host` until the limit is reached, and return their IDs."""
     opened: list[int] = []
     while limit.can_open(f"{host}:{len(opened)}"):
@@ -22,13 +22,13 @@ def open_until_limit(store: Store, limit: SessionLimit, host: str) -> list[int]:
 
 
 def test_hosts_with_few_sessions_share_a_reserve() -> None:
-    store = Store()
+    store = ZooKeeperStore()
     limit = SessionLimit(store, NODE, max_connections=200)
     assert [len(open_until_limit(store, limit, host)) for host in "abcd"] == [400, 60, 40, 0]
 
 
 def test_ended_sessions_no_longer_count_against_their_host() -> None:
-    store = Store()
+    store = ZooKeeperStore()
     limit = SessionLimit(store, NODE, max_connections=200)
     open_until_limit(store, limit, "hasty")
     first, second, *_ = open_until_limit(store, limit, "other")

@@ -19,7 +19,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper, WriteAges
 from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, SEQUENTIAL_TTL, TTL
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
@@ -88,7 +88,7 @@ def test_snapshot_and_checksums_include_ttls(writer: Writer) -> None:
     digest, checksum, snapshot = writer.store.digest(), writer.store.checksum(b"/t"), writer.store.snapshot()
     writer.delete(b"/t")
     writer.execute(CreateTTL(b"/t", b"", 5))
-    restored = Store()
+    restored = ZooKeeperStore()
     loader = restored.restore()
     for chunk in snapshot:
         loader.feed(chunk)
@@ -98,7 +98,7 @@ def test_snapshot_and_checksums_include_ttls(writer: Writer) -> None:
     assert restored.digest() != digest and restored.checksum(b"/t") != checksum
 
 
-def first_deletion_ms(reaper: ContainerReaper, store: Store, leads_from_ms: int) -> int:
+def first_deletion_ms(reaper: ContainerReaper, store: ZooKeeperStore, leads_from_ms: int) -> int:
     for now_ms in range(0, 3 * TTL_MS, 500):
         reaper.tick(store, now_ms)
         if now_ms >= leads_from_ms and reaper.find_deletions(store, now_ms):
@@ -130,7 +130,7 @@ def test_restarted_node_takes_the_earlier_age_from_the_log(writer: Writer) -> No
 
 
 def test_write_ages_are_close_lower_bounds_in_little_memory() -> None:
-    ages, last = WriteAges(Store(), 0), 20_000
+    ages, last = WriteAges(ZooKeeperStore(), 0), 20_000
     for zxid in range(1, last + 1):
         ages.record(zxid, 50 * zxid)
     assert len(ages._samples) < 1_000

@@ -16,7 +16,7 @@ from quorate.services.zookeeper.store.bulk_children import (
     last_sibling_events,
 )
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EventItem, StoreBusy
 from tests.support.zookeeper.store_helpers import SESSION, Writer
 
@@ -156,7 +156,7 @@ def test_bulk_ephemeral_deletion_matches_sequential_deletes() -> None:
     tree.stop_undo()
     assert events == [event for path in paths for event in reference.store.tree.delete(path, -1, ZXID, None)[3]]
     assert store.digest() == reference.store.digest() and tree.node_count == reference.store.tree.node_count
-    restored = Store()
+    restored = ZooKeeperStore()
     loader = restored.restore()
     for chunk in (*chunks, *snapshot):
         loader.feed(chunk)

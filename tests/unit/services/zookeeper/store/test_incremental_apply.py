@@ -18,7 +18,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EventItem, Result, StoreBusy
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
@@ -65,7 +65,7 @@ def test_incremental_multi_matches_individual_operations() -> None:
     assert writer.store.zxid == 5
 
 
-def contents(store: Store) -> dict[bytes, bytes]:
+def contents(store: ZooKeeperStore) -> dict[bytes, bytes]:
     return {path: node.data_buffer for path, node in store._walk()}
 
 
@@ -95,8 +95,8 @@ def test_multi_that_fails_at_its_end_is_fully_rolled_back(snapshot_ends: str) ->
     reference.create(b"bad")  # consume a zxid, so that both stores have the same one
     reference.store.time_ms = writer.store.time_ms
     assert writer.store.digest() == reference.store.digest()
-    loader = Store().restore()
-    restored = Store()
+    loader = ZooKeeperStore().restore()
+    restored = ZooKeeperStore()
     loader = restored.restore()
     for chunk in chunks:
         loader.feed(chunk)
@@ -128,7 +128,7 @@ def test_session_expiry_deletes_ephemerals_incrementally() -> None:
     assert sorted(deleted) == sorted(b"/%d" % number for number in range(ZNODE_COUNT))
     assert results[0][3][-1] == commands.session_event(commands.SESSION_ENDED, SESSION)
     assert writer.store.tree.node_count == 4 and not writer.store.sessions
-    assert writer.store.tree.acl_bytes == Store().tree.acl_bytes
+    assert writer.store.tree.acl_bytes == ZooKeeperStore().tree.acl_bytes
 
 
 def test_commands_wait_for_long_command_and_results_stay_in_order() -> None:

@@ -22,7 +22,7 @@ from quorate.net.wire.zookeeper.protocol import (
 from quorate.services.zookeeper.server.audit import multi_error
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, SUPERUSER, Identities, Permission
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.zookeeper.store_helpers import Writer, apply_all
 
 ANN = Identities([(b"ip", b"10.1.2.3"), (b"digest", b"ann:hash")])
@@ -192,7 +192,7 @@ def test_enforcement_starts_with_format_6_on_running_and_restored_replicas() -> 
     assert running.acl(b"/literal") == pack_acl(CREATOR)
 
     restored = Client()
-    restored.store = Store()
+    restored.store = ZooKeeperStore()
     loader = restored.store.restore()
     for chunk in running.store.snapshot():
         loader.feed(chunk)

@@ -8,14 +8,14 @@ from quorate.net.wire.zookeeper.protocol import Create, Op
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.commands import SESSION_ENDED, SESSION_OPENED, session_event
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
 BAD_ARGUMENTS, SESSION_EXPIRED, AUTH_FAILED, SESSION_MOVED = -8, -112, -115, -118
 
 
 def test_create_session_stores_session_and_emits_event() -> None:
-    store = Store()
+    store = ZooKeeperStore()
     (result,) = store.apply([commands.create_session(SESSION, 4000, PASSWORD, 2)], 1)
     assert result[:2] == (0, 1)
     assert commands.read_session_reply(result[2]) == (4000, 1)
@@ -53,7 +53,7 @@ def test_attach_with_wrong_password_or_id_changes_nothing() -> None:
 
 
 def test_write_from_unknown_session_is_rejected() -> None:
-    store = Store()
+    store = ZooKeeperStore()
     (result,) = store.apply([commands.write(9, 1, Op.CREATE, Create(b"/a", b"").encode())], 1)
     assert result == (SESSION_EXPIRED, 1, b"", ())
     assert store.tree.get(b"/a") is None

@@ -24,7 +24,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.store import commands, snapshot
 from quorate.services.zookeeper.store.snapshot import SnapshotLoader
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
 PATHS = [b"/a", b"/b", b"/a/a", b"/a/b", b"/b/a", b"/b/b", b"/a/a/a", b"/a/a/b", b"/b/b/c"]
@@ -59,8 +59,8 @@ def perform(writer: Writer, write: Write) -> None:
         writer.execute(write)
 
 
-def restore_store(chunks: list[bytes]) -> Store:
-    store = Store()
+def restore_store(chunks: list[bytes]) -> ZooKeeperStore:
+    store = ZooKeeperStore()
     Writer(store).create(b"/gone")
     loader = store.restore()
     for chunk in chunks:
@@ -141,7 +141,7 @@ def small_snapshot() -> list[bytes]:
 
 def test_missing_chunk_is_detected() -> None:
     chunks = small_snapshot()
-    store = Store()
+    store = ZooKeeperStore()
     initial_digest = store.digest()
     for missing in range(len(chunks)):
         decoded = msgspec.msgpack.decode(chunks[missing])
@@ -157,7 +157,7 @@ def test_missing_chunk_is_detected() -> None:
 
 def test_snapshot_without_chunks_is_rejected() -> None:
     with pytest.raises(ValueError, match="header is missing"):
-        Store().restore().finish()
+        ZooKeeperStore().restore().finish()
 
 
 @given(st.binary(max_size=60), st.integers(0, 20), st.data())
@@ -166,7 +166,7 @@ def test_malformed_chunk_leaves_store_unchanged(noise: bytes, chunk_index: int, 
     good = chunks[chunk_index % len(chunks)]
     offset = data.draw(st.integers(0, len(good)))
     for bad in (noise, good[:offset], good[:offset] + noise, good[:offset] + noise + good[offset + len(noise) :]):
-        store = Store()
+        store = ZooKeeperStore()
         initial_digest = store.digest()
         loader: SnapshotLoader = store.restore()
         loader.feed(chunks[0])
@@ -180,7 +180,7 @@ def test_malformed_chunk_leaves_store_unchanged(noise: bytes, chunk_index: int, 
 def test_unknown_format_is_rejected() -> None:
     """The format is checked before the other header fields are decoded."""
     with pytest.raises(UnknownFormatError, match="the ZooKeeper snapshot has format 4"):
-        Store().restore().feed(msgspec.msgpack.encode((1, 4, "a zxid of another kind")))
+        ZooKeeperStore().restore().feed(msgspec.msgpack.encode((1, 4, "a zxid of another kind")))
 
 
 def test_format_1_snapshot_without_containers_is_readable() -> None:

@@ -25,7 +25,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.zookeeper.store_helpers import SESSION, Writer
 
 MARSHALLING, UNIMPLEMENTED, BAD_ARGUMENTS = -5, -6, -8
@@ -244,7 +244,7 @@ def test_set_acl_checks_version_and_validates_acl(writer: Writer) -> None:
 
 
 def test_every_command_takes_one_zxid() -> None:
-    store = Store(first_zxid=7 << 32)
+    store = ZooKeeperStore(first_zxid=7 << 32)
     results = store.apply([b"", commands.write(1, 1, Op.CREATE, b""), commands.write(1, 1, 999, b"")], 5)
     assert [result[:2] for result in results] == [
         (MARSHALLING, (7 << 32) + 1),

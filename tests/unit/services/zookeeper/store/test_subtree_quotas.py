@@ -26,7 +26,7 @@ from quorate.net.wire.zookeeper.protocol import (
     read_multi_results,
 )
 from quorate.services.zookeeper.store import commands, descendant_count
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.subtree_quotas import MAX_QUOTA_DEPTH, QUOTA_ROOT
 from quorate.services.zookeeper.store.znode import Znode
 from tests.support.zookeeper.store_helpers import PASSWORD, Writer, apply_all
@@ -56,12 +56,12 @@ def walk(path: bytes, node: Znode | None) -> Iterator[tuple[bytes, Znode]]:
             yield from walk(path + b"/" + name, child)
 
 
-def usage(store: Store, path: bytes) -> bytes | None:
+def usage(store: ZooKeeperStore, path: bytes) -> bytes | None:
     node = store.tree.read(QUOTA_ROOT + path + STATS)
     return None if node is None else node.data_buffer[4:]
 
 
-def assert_usage_is_exact(store: Store) -> None:
+def assert_usage_is_exact(store: ZooKeeperStore) -> None:
     for path in SUBTREES:
         sizes = [len(node.data_buffer) - 4 for _, node in walk(path, store.tree.get(path))]
         assert usage(store, path) in (None, b"count=%d,bytes=%d" % (len(sizes), sum(sizes)))
@@ -122,7 +122,7 @@ def test_usage_equals_a_recount_on_all_replicas(seed: int) -> None:
         batch = [*random_commands(rng, writer), commands.delete_container(b"/missing")]
         results = apply_all(store, batch, store.time_ms + 2)
         if snapshot is not None:
-            replica = Store()
+            replica = ZooKeeperStore()
             loader = replica.restore()
             for chunk in snapshot:
                 loader.feed(chunk)

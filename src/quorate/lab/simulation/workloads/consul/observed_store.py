@@ -12,7 +12,7 @@ from quorate.lab.simulation.workloads.etcd.observed_store import COMMAND_COUNT, 
 from quorate.services.api import Service, SnapshotChunks, SnapshotLoader
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.service import create_service
-from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.store import ConsulStore
 from quorate.services.consul.store.txn import Outcome
 
 ROWS_PER_CHUNK: Final = 16
@@ -28,7 +28,7 @@ def make_observed_consul(node: NodeId, checker: StateHashChecker, *, shared_agen
     return replace(service, create_store=lambda: ObservedStore(checker, node))
 
 
-class ObservedStore(Store):
+class ObservedStore(ConsulStore):
     """A Consul store for simulations, which identifies its state by the number of applied commands."""
 
     def __init__(self, checker: StateHashChecker, node: NodeId) -> None:

@@ -32,7 +32,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
 )
 from quorate.services.etcd.backup.bbolt.reader import open_database
 from quorate.services.etcd.backup.bbolt_import import load_state
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 SNAPSHOT_METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
 HASH_KV_METHOD: Final = "/etcdserverpb.Maintenance/HashKV"
@@ -67,7 +67,7 @@ async def check_snapshot(client: WorkloadClient) -> None:
     assert sha256(snapshot[:-DIGEST_BYTES]).digest() == snapshot[-DIGEST_BYTES:], (
         "the snapshot does not match its SHA-256 digest"
     )
-    store = Store()
+    store = EtcdStore()
     store.install(load_state(open_database(snapshot)))
     range_result = store.range(pb.RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS))
     call.response = RangeResponse.FromString(range_result.body)

@@ -29,7 +29,7 @@ from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.snapshot import LoadedState, SnapshotWriter
-from quorate.services.etcd.store.store import Store
+from quorate.services.etcd.store.store import EtcdStore
 
 VERSIONS_PER_CHUNK: Final = 8
 """Simulated stores are small. Small chunks make a snapshot take many steps, so that writes can interleave with it."""
@@ -57,7 +57,7 @@ def make_observed_etcd(checker: StateHashChecker, node: NodeId) -> Service:
     return replace(service, create_store=lambda: ObservedStore(checker, node))
 
 
-class SmallChunkStore(Store):
+class SmallChunkStore(EtcdStore):
     """An etcd store for simulations that writes snapshots in tiny chunks, so that writes interleave with them."""
 
     def snapshot(self) -> SnapshotWriter:

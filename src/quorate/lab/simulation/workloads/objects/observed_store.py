@@ -13,7 +13,7 @@ from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
 from quorate.services.objects.store.snapshot import SnapshotHeader
-from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
 from quorate.services.objects.store.two_phase import Decisions
 
@@ -23,7 +23,7 @@ MOVE_SIZE_DIVISOR: Final = 16
 """Likewise, small parts make a slot move take several commands, and a reshard many moves."""
 
 
-class ObservedStore(Store):
+class ObservedStore(ObjectsStore):
     """An objects store for simulations that checks invariants and reports results and state to compare replicas."""
 
     def __init__(self, checker: StateHashChecker, node: NodeId, shard: ShardId) -> None:

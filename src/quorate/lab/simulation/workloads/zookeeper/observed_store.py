@@ -30,7 +30,7 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotWriter
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import Result
 
 _unpack_owner: Final = Struct(">44xq").unpack_from
@@ -56,7 +56,7 @@ def make_observed_zookeeper(checker: StateHashChecker, node: NodeId) -> Service:
 
 
 def _create_frontend(
-    checker: StateHashChecker, store: Store, group: Group, config: FrontendConfig
+    checker: StateHashChecker, store: ZooKeeperStore, group: Group, config: FrontendConfig
 ) -> ZooKeeperFrontend:
     frontend = ZooKeeperFrontend(store, group, config, SETTINGS)
     frontend.expiry.max_expiries_per_tick = MAX_EXPIRIES_PER_TICK
@@ -65,7 +65,7 @@ def _create_frontend(
     return frontend
 
 
-class SmallChunkStore(Store):
+class SmallChunkStore(ZooKeeperStore):
     """A ZooKeeper store for simulations that writes snapshots in tiny chunks, so that writes interleave with them."""
 
     def snapshot(self) -> SnapshotWriter:

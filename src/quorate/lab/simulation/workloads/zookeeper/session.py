@@ -12,10 +12,10 @@ from typing import Final
 
 from quorate.client.zookeeper.client import SessionState, ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper.errors import (
-    ClientClosed,
     ConnectionLoss,
     SessionExpired,
     SessionMoved,
+    ZooKeeperClientClosed,
     ZooKeeperError,
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent
@@ -39,7 +39,7 @@ from quorate.lab.simulation.workloads.zookeeper.modeled.requests import send_rea
 from quorate.lab.simulation.workloads.zookeeper.modeled.users import SUPER_USER, digest_id
 from quorate.net.wire.zookeeper.protocol import EventType, Stat
 
-_UNKNOWN_OUTCOME_ERRORS: Final = (ConnectionLoss, SessionExpired, SessionMoved, ClientClosed)
+_UNKNOWN_OUTCOME_ERRORS: Final = (ConnectionLoss, SessionExpired, SessionMoved, ZooKeeperClientClosed)
 """These errors may also mean that the call was never sent. Recording it as unknown only makes the checker more
 lenient.
 """

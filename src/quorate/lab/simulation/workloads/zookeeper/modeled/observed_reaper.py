@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
-from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 
 class ObservedReaper(ContainerReaper):
@@ -17,6 +17,6 @@ class ObservedReaper(ContainerReaper):
         super().__init__()
         self._checker = checker
 
-    def start(self, store: Store, now_ms: int) -> None:
+    def start(self, store: ZooKeeperStore, now_ms: int) -> None:
         super().start(store, now_ms)
         self._checker.on_serving()
