@@ -16,8 +16,8 @@ import msgspec
 
 from quorate._version import __version__
 
-OLDEST: Final = 3
-NEWEST: Final = 9
+OLDEST: Final = 10
+NEWEST: Final = 10
 """The newest supported format. docs/internals/formats.md lists what each format adds."""
 
 DIRECTORY_FORMAT: Final = 5
@@ -43,9 +43,6 @@ DEAD_LETTER_FORMAT: Final = 9
 
 ZNODE_EDIT_FORMAT: Final = 9
 """The format that added the console's znode edit, which is conditional on a zxid."""
-
-UNVERSIONED: Final = 3
-"""The format that is assumed for entries, snapshots and peers that do not state one."""
 
 
 class UnknownFormatError(Exception):

@@ -26,7 +26,7 @@ from typing import Final, Protocol
 import msgspec
 
 from quorate._version import __version__
-from quorate.common.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST, UNVERSIONED
+from quorate.common.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport
 from quorate.net.peer.handshake_messages import (
     ANY_NODE,
@@ -113,7 +113,7 @@ class PeerIdentity:
     formats: tuple[int, int]
     is_outgoing: bool
     """True if this node dialed the peer."""
-    format: int = UNVERSIONED
+    format: int = OLDEST
 
 
 class PeerAuthorizer(Protocol):

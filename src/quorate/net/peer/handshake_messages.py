@@ -10,7 +10,7 @@ from typing import Final, Self
 
 import msgspec
 
-from quorate.common.runtime.format_version import UNVERSIONED
+from quorate.common.runtime.format_version import OLDEST
 
 LEGACY_SERVICES: Final = ("zookeeper",)
 """The services assumed for a node that names none, because its release supported only ZooKeeper."""
@@ -71,11 +71,11 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     """The founding members according to the sender's configuration, while it is forming a cluster."""
     services: tuple[str, ...] = LEGACY_SERVICES
     """The services that the node provides, which must be identical on all nodes."""
-    formats: tuple[int, int] = (UNVERSIONED, UNVERSIONED)
+    formats: tuple[int, int] = (OLDEST, OLDEST)
     """The oldest and newest formats that the sender can read (see `quorate.common.runtime.format_version`)."""
     is_replacement: bool = msgspec.field(default=False, name="renews")
     """Whether this connection replaces an established one, which means that the sender has stayed up."""
-    format: int = UNVERSIONED
+    format: int = OLDEST
     """The format that the sender writes."""
 
 
@@ -91,8 +91,8 @@ class HelloAck(msgspec.Struct, frozen=True, tag="welcome"):
     founders: dict[int, str] = msgspec.field(name="formation")
     joining: bool = False
     configured_founders: list[int] = msgspec.field(default_factory=list, name="first_members")
-    formats: tuple[int, int] = (UNVERSIONED, UNVERSIONED)
-    format: int = UNVERSIONED
+    formats: tuple[int, int] = (OLDEST, OLDEST)
+    format: int = OLDEST
 
 
 class HelloReject(msgspec.Struct, frozen=True, tag="unwelcome"):

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, TypeAlias, get_args
 import msgspec
 
 from quorate.common.runtime import format_version
-from quorate.common.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatError
+from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
 from quorate.common.runtime.framing import FrameError
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.replica import ConsensusProtocol, Message
@@ -51,7 +51,7 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     time_ms: BoundedInt
     """Unix time on the leader's clock. It is clamped before stores see it, so that it never decreases."""
     batches: list[Batch]
-    format: int = UNVERSIONED
+    format: int = OLDEST
     """The format with which stores apply the entry (`Store.cluster_format`). Like `time_ms`, it is clamped so that it
     never decreases.
     """
@@ -134,7 +134,7 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="Positions", gc=
     """The sender's latest checksum for each group."""
     membership_version: int = 0
     """The version of the membership that the sender has applied."""
-    format: int = UNVERSIONED
+    format: int = OLDEST
     """The format that the sender writes. The other members adopt it."""
 
 

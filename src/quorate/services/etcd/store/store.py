@@ -120,7 +120,7 @@ class EtcdStore:
 
     def __init__(self, quota_bytes: int = 2 << 30) -> None:
         """Create an empty store. `quota_bytes` is a local setting for the frontends, and does not affect `apply`."""
-        self.cluster_format = format_version.UNVERSIONED
+        self.cluster_format = format_version.OLDEST
         self.quota_bytes: Final = quota_bytes
         self.revision = 1
         """The revision of the last change. An empty store has revision 1."""

@@ -157,7 +157,7 @@ class ObjectsStore:
         self.ownership = Ownership(_ALL_SLOTS if shard == FIRST_SHARD else ())
         self.move_size_divisor = 1
         """Divides the sizes of the parts and batches of slot moves. The simulator's small stores raise it."""
-        self.cluster_format = format_version.UNVERSIONED
+        self.cluster_format = format_version.OLDEST
         self.revision = 0
         self.log_time_ms = 0
         """The timestamp of the latest applied log entry."""
