@@ -49,7 +49,7 @@ def configure_peer_tls(node: Node, mode: str, directory: Path) -> None:
 def accepts_plaintext_probe(node: Node) -> bool:
     with socket.create_connection(node.config.listen.peer) as connection:
         connection.sendall(PROBE_FRAME)
-        return b"portrait" in connection.recv(1 << 12)
+        return b"NodeInfo" in connection.recv(1 << 12)
 
 
 @pytest.mark.thorough

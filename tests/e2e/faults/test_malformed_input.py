@@ -196,7 +196,7 @@ def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Clus
         (hello(node), "has a different data directory"),
         (struct.pack(">I", 1 << 30), "frame length of 1073741824 bytes is not from 0 to 4096"),
         (frame(b"not msgpack at all"), "not a Quorate handshake"),
-        (frame(msgspec.msgpack.encode({"type": "hello"})), "not a Quorate handshake"),
+        (frame(msgspec.msgpack.encode({"type": "Hello"})), "not a Quorate handshake"),
         (b"GET / HTTP/1.1\r\n\r\n", "bytes is not from 0 to 4096"),
     ]
     for data, expected_message in cases:

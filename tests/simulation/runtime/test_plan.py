@@ -10,7 +10,7 @@ import pytest
 from quorate.lab.simulation.faults import FAULTS
 from quorate.lab.simulation.faults.limits import AMOUNT_RANGES, find_injection_error
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan
-from quorate.lab.simulation.runtime.plan import RENAMED_FAULTS, Injection, Plan, find_plan_error, read_plan, write_plan
+from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error, read_plan, write_plan
 
 VALID_PLAN: dict[str, object] = {"seed": 3, "clients": 5, "injections": [{"fault": "crash", "at_s": 2, "for_s": 1}]}
 
@@ -132,14 +132,3 @@ def test_generated_plans_are_valid_and_round_trip(tmp_path: Path) -> None:
             assert not list(filter(None, map(find_injection_error, plan.injections)))
     write_plan(plan, tmp_path / "plan.json")
     assert read_plan(tmp_path / "plan.json") == plan
-
-
-@pytest.mark.parametrize(("old", "new"), RENAMED_FAULTS.items())
-def test_plan_with_a_former_fault_name_loads(tmp_path: Path, old: str, new: str) -> None:
-    def plan_with(name: str) -> Plan:
-        return Plan(seed=1, faults=(name, "crash"), injections=(Injection(name, 1.0, 2.0, "all"),))
-
-    write_plan(plan_with(old), tmp_path / "plan.json")
-
-    assert read_plan(tmp_path / "plan.json") == plan_with(new)
-    assert new in FAULTS and old not in FAULTS

@@ -45,7 +45,7 @@ class PreVote(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.P
     commit_index: int
 
 
-class PreVoteResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.PreVoted"):
+class PreVoteResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.PreVoteResponse"):
     """An acceptor's response to `PreVote`. A granted pre-vote echoes the requested ballot."""
 
     granted: bool
@@ -158,7 +158,7 @@ class TimeoutNow(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxo
         return True
 
 
-class ReadIndexRequest(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.BarrierRequest"):
+class ReadIndexRequest(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.ReadIndexRequest"):
     """A follower's request to the leader for the read index of a linearizable read.
 
     Read IDs are reused after a restart. `read_nonce` is chosen at random when the replica is created, so that an old
@@ -169,7 +169,7 @@ class ReadIndexRequest(PaxosMessage, frozen=True, array_like=True, gc=False, tag
     read_id: int
 
 
-class ReadIndexResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.BarrierAnswer"):
+class ReadIndexResponse(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.ReadIndexResponse"):
     """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""
 
     read_nonce: int

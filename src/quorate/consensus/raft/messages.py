@@ -36,7 +36,7 @@ class RequestVote(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft
     transfer: bool = False
 
 
-class RequestVoteResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Vote"):
+class RequestVoteResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.RequestVoteResponse"):
     """A voter's response to `RequestVote`.
 
     A granted pre-vote echoes the requested term. All other responses carry the voter's own term.
@@ -49,7 +49,7 @@ class RequestVoteResponse(RaftMessage, frozen=True, array_like=True, gc=False, t
         return True
 
 
-class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Append"):
+class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendEntries"):
     """A leader's request to append entries. Without entries, it serves as a heartbeat or a probe.
 
     `entries` follow the entry at `previous_index`. `round` is the leader's current heartbeat round (see
@@ -67,7 +67,7 @@ class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="ra
         return [entry.payload for entry in self.entries]
 
 
-class AppendEntriesResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.Appended"):
+class AppendEntriesResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendEntriesResponse"):
     """A follower's acknowledgement that its log matches the leader's and is durable up to `match_index`."""
 
     round: int
@@ -77,7 +77,7 @@ class AppendEntriesResponse(RaftMessage, frozen=True, array_like=True, gc=False,
         return True
 
 
-class AppendEntriesRejection(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendRejected"):
+class AppendEntriesRejection(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.AppendEntriesRejection"):
     """A follower's response to `AppendEntries` when its log lacks the leader's entry at `rejected_index`.
 
     `hint_index` is the last index at which the follower's log could match, and `hint_term` is the term of its entry
@@ -109,7 +109,7 @@ class TimeoutNow(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.
         return True
 
 
-class ReadIndexRequest(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierRequest"):
+class ReadIndexRequest(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.ReadIndexRequest"):
     """A follower's request to the leader for the read index of a linearizable read.
 
     Read IDs are reused after a restart. `read_nonce` is chosen at random when the replica is created, so that an old
@@ -120,7 +120,7 @@ class ReadIndexRequest(RaftMessage, frozen=True, array_like=True, gc=False, tag=
     read_id: int
 
 
-class ReadIndexResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.BarrierAnswer"):
+class ReadIndexResponse(RaftMessage, frozen=True, array_like=True, gc=False, tag="raft.ReadIndexResponse"):
     """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""
 
     read_nonce: int

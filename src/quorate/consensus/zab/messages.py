@@ -211,7 +211,7 @@ class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Out
 # --- Leadership transfer and linearizable reads --------------------------------------------
 
 
-class TransferRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.HandOver"):
+class TransferRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.TransferRequest"):
     """A ZAB leader's request that a follower with its whole history take over and lead the next epoch."""
 
     def is_leadership_transfer(self) -> bool:
@@ -222,7 +222,7 @@ class TakeOver(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Take
     """A request from the target of a ZAB leadership transfer that the receiver follow it without an election."""
 
 
-class ReadIndexRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierRequest"):
+class ReadIndexRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.ReadIndexRequest"):
     """A follower's request to the leader for the read index of a linearizable read.
 
     Read IDs are reused after a restart. `read_nonce` is chosen at random when the replica is created, so that an old
@@ -233,7 +233,7 @@ class ReadIndexRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="
     read_id: int
 
 
-class ReadIndexResponse(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierAnswer"):
+class ReadIndexResponse(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.ReadIndexResponse"):
     """The leader's response to `ReadIndexRequest`. An index of -1 means that the read could not be confirmed."""
 
     read_nonce: int

@@ -39,11 +39,11 @@ from quorate.net.peer.handshake_messages import (
     NodeInfo,
     RejectionCode,
 )
-from quorate.net.peer.shared_secret_auth import SharedSecret
+from quorate.net.peer.shared_secret_auth import AuthRequest, SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.storage.datadir.metadata import is_incarnation
 
-WIRE_VERSION: Final = 4
+WIRE_VERSION: Final = 5
 """The version of the framing and of this handshake. It can stay the same as long as nodes can exchange their supported
 formats.
 """
@@ -56,7 +56,7 @@ class _FrameType(msgspec.Struct, frozen=True):
     type: str = ""
 
 
-class _HelloPreamble(msgspec.Struct, frozen=True, tag="hello"):
+class _HelloPreamble(msgspec.Struct, frozen=True):
     """The fields in every version of a peer's `Hello` message, which distinguish a version mismatch from garbage."""
 
     wire_version: int
@@ -338,7 +338,7 @@ class Handshake:
 
 def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
     try:
-        if _FRAME_TYPE_DECODER.decode(body).type == "opening":
+        if _FRAME_TYPE_DECODER.decode(body).type == AuthRequest.__name__:
             raise HandshakeError(
                 "the dialing node has a secret, but this node has none: give every node the same `secret_file`"
             )

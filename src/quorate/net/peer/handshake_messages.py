@@ -31,7 +31,7 @@ class RejectionCode(enum.StrEnum):
 
     INCOMPATIBLE = "incompatible"
     OTHER_CLUSTER = "other-cluster"
-    OTHER_INCARNATION = "other-folder"
+    OTHER_INCARNATION = "other-incarnation"
     """The node id is already known with a different incarnation."""
     UNKNOWN = "unknown"
     """The node is not a member and never was."""
@@ -46,7 +46,7 @@ class RejectionCode(enum.StrEnum):
         return cls("other")
 
 
-class Hello(msgspec.Struct, frozen=True, tag="hello"):
+class Hello(msgspec.Struct, frozen=True, tag="Hello"):
     """The handshake message in which the dialing node states its identity, versions and purpose."""
 
     wire_version: int
@@ -63,23 +63,23 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     admin: str
     address: str
     """The `host:port` at which peers can reach this node."""
-    founders: dict[int, str] = msgspec.field(name="formation")
+    founders: dict[int, str]
     """The incarnation of each founding member if the sender helped to form the cluster, and otherwise empty."""
     joining: bool = False
     """Whether the node is waiting to join an existing cluster instead of forming a new one."""
-    configured_founders: list[int] = msgspec.field(default_factory=list, name="first_members")
+    configured_founders: list[int] = []
     """The founding members according to the sender's configuration, while it is forming a cluster."""
     services: tuple[str, ...] = LEGACY_SERVICES
     """The services that the node provides, which must be identical on all nodes."""
     formats: tuple[int, int] = (OLDEST, OLDEST)
     """The oldest and newest formats that the sender can read (see `quorate.common.runtime.format_version`)."""
-    is_replacement: bool = msgspec.field(default=False, name="renews")
+    is_replacement: bool = False
     """Whether this connection replaces an established one, which means that the sender has stayed up."""
     format: int = OLDEST
     """The format that the sender writes."""
 
 
-class HelloAck(msgspec.Struct, frozen=True, tag="welcome"):
+class HelloAck(msgspec.Struct, frozen=True, tag="HelloAck"):
     """The handshake reply that admits the dialing node. The fields are documented in `Hello`."""
 
     release: str
@@ -88,14 +88,14 @@ class HelloAck(msgspec.Struct, frozen=True, tag="welcome"):
     incarnation: str
     admin: str
     address: str
-    founders: dict[int, str] = msgspec.field(name="formation")
+    founders: dict[int, str]
     joining: bool = False
-    configured_founders: list[int] = msgspec.field(default_factory=list, name="first_members")
+    configured_founders: list[int] = []
     formats: tuple[int, int] = (OLDEST, OLDEST)
     format: int = OLDEST
 
 
-class HelloReject(msgspec.Struct, frozen=True, tag="unwelcome"):
+class HelloReject(msgspec.Struct, frozen=True, tag="HelloReject"):
     """The handshake reply that rejects the dialing node and gives the reason.
 
     The defaults exist for wire version 1, which sent only the reason.
@@ -106,7 +106,7 @@ class HelloReject(msgspec.Struct, frozen=True, tag="unwelcome"):
     cluster_id: str = ""
 
 
-class NodeInfo(msgspec.Struct, frozen=True, tag="portrait"):
+class NodeInfo(msgspec.Struct, frozen=True, tag="NodeInfo"):
     """A node's reply to a probe of its peer port, which identifies it. The fields are documented in `Hello`."""
 
     wire_version: int

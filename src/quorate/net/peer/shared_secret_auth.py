@@ -28,7 +28,7 @@ NONCE_BYTES: Final = 16
 _WRONG_SECRET_MESSAGE: Final = "it does not know this cluster's secret: give every node the same `secret_file`"
 
 
-class AuthRequest(msgspec.Struct, frozen=True, tag="opening"):
+class AuthRequest(msgspec.Struct, frozen=True, tag="AuthRequest"):
     """The first message of shared-secret authentication between nodes: the dialing node's nonce and proof."""
 
     to_node: int
@@ -37,14 +37,14 @@ class AuthRequest(msgspec.Struct, frozen=True, tag="opening"):
     proof: bytes
 
 
-class AuthChallenge(msgspec.Struct, frozen=True, tag="challenge"):
+class AuthChallenge(msgspec.Struct, frozen=True, tag="AuthChallenge"):
     """The accepting node's proof of the cluster secret, with a fresh nonce to rule out a replayed `AuthRequest`."""
 
     nonce: bytes
     proof: bytes
 
 
-class AuthResponse(msgspec.Struct, frozen=True, tag="response"):
+class AuthResponse(msgspec.Struct, frozen=True, tag="AuthResponse"):
     """The dialing node's proof of the cluster secret in response to `AuthChallenge`, with its encoded `Hello`."""
 
     proof: bytes
@@ -87,7 +87,7 @@ class ClientAuthenticator:
         self._secret = secret
         self._hello = hello
         nonce = secret.new_nonce()
-        self.request = AuthRequest(to_node, nonce, secret.sign("opening", to_node, nonce))
+        self.request = AuthRequest(to_node, nonce, secret.sign("request", to_node, nonce))
 
     def respond(self, body: bytes) -> AuthResponse:
         """Verify the challenge in `body` and return the response. Raise `HandshakeError` if it is invalid."""
@@ -113,7 +113,7 @@ class ServerAuthenticator:
         """
         if self._transcript is None:
             request = _decode(body, AuthRequest)
-            self._secret.verify(request.proof, "opening", request.to_node, request.nonce)
+            self._secret.verify(request.proof, "request", request.to_node, request.nonce)
             if request.to_node not in (self._node, ANY_NODE):
                 raise HandshakeError(f"it tried to reach node {request.to_node}: check the members' addresses")
             self._transcript = request.proof, self._secret.new_nonce()

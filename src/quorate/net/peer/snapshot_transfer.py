@@ -43,29 +43,29 @@ MAX_ACK_BYTES = 4096
 MAX_NON_MEMBER_SNAPSHOT_BYTES = 1 << 20
 
 
-class SnapshotOffer(msgspec.Struct, frozen=True, tag="offer"):
+class SnapshotOffer(msgspec.Struct, frozen=True, tag="SnapshotOffer"):
     """Announces a snapshot file of `size_bytes`, sent by the leader of `term`, before its chunks."""
 
     group: int
-    term: int = msgspec.field(name="generation")
-    index: int = msgspec.field(name="position")
-    index_term: int = msgspec.field(name="position_generation")
+    term: int
+    index: int
+    index_term: int
     size_bytes: int
     service: str
 
 
-class SnapshotChunk(msgspec.Struct, frozen=True, tag="chunk", gc=False):
+class SnapshotChunk(msgspec.Struct, frozen=True, tag="SnapshotChunk", gc=False):
     """One contiguous range of bytes of the snapshot file that is being transferred."""
 
     offset: int
     data: bytes
 
 
-class SnapshotAck(msgspec.Struct, frozen=True, tag="taken"):
+class SnapshotAck(msgspec.Struct, frozen=True, tag="SnapshotAck"):
     """The final reply in a snapshot transfer, which confirms that the snapshot is durable or reports an error."""
 
-    error_message: str | None = msgspec.field(name="problem")
-    is_corrupt: bool = msgspec.field(default=False, name="damaged")
+    error_message: str | None
+    is_corrupt: bool = False
     """Whether the file arrived complete but corrupt, either at the source or in transit."""
 
 

@@ -22,37 +22,37 @@ SAMPLE_INTERVAL_MS: Final = 5_000
 NO_NODE: Final = -1
 
 # Event kinds. Nodes exchange these values and the console reads them, so they must not change.
-EVENT_PEER_CONNECTED: Final = "found"
+EVENT_PEER_CONNECTED: Final = "peer_connected"
 """The peer `node` connected."""
-EVENT_PEER_DISCONNECTED: Final = "lost"
+EVENT_PEER_DISCONNECTED: Final = "peer_disconnected"
 """The connection to the peer `node` was lost."""
-EVENT_PEER_STOPPING: Final = "stops"
+EVENT_PEER_STOPPING: Final = "peer_stopping"
 """The peer `node` announced its shutdown."""
-EVENT_LEADER_ELECTED: Final = "led"
+EVENT_LEADER_ELECTED: Final = "leader_elected"
 """`node` became the leader of `service`. The reason is one of the `REASON_*` constants."""
-EVENT_LEADERSHIP_TRANSFERRED: Final = "handed"
+EVENT_LEADERSHIP_TRANSFERRED: Final = "leadership_transferred"
 """This node transferred the leadership of `service` to `node`. The reason is one of `metrics.TRANSFER_REASONS`."""
-EVENT_MEMBER_ADDED: Final = "added"
+EVENT_MEMBER_ADDED: Final = "member_added"
 """`node` joined the cluster."""
-EVENT_MEMBER_PROMOTED: Final = "promoted"
+EVENT_MEMBER_PROMOTED: Final = "member_promoted"
 """The learner `node` became a voter."""
-EVENT_MEMBER_REMOVED: Final = "removed"
+EVENT_MEMBER_REMOVED: Final = "member_removed"
 """`node` was removed from the cluster."""
-EVENT_STALL: Final = "slow"
+EVENT_STALL: Final = "stall"
 """This node stalled long enough to risk an election. The reason is the value of a `StallCause`."""
 
 # Reasons for `EVENT_LEADER_ELECTED`. These values must not change either.
-REASON_FIRST_LEADER: Final = "first"
+REASON_FIRST_LEADER: Final = "first_leader"
 """This node knows of no previous leader."""
-REASON_REELECTED: Final = "again"
+REASON_REELECTED: Final = "reelected"
 """The previous leader was elected again in a new term."""
-REASON_STEPPED_DOWN: Final = "yields"
+REASON_STEPPED_DOWN: Final = "stepped_down"
 """This node was the previous leader."""
-REASON_LEADER_STOPPED: Final = "stops"
+REASON_LEADER_STOPPED: Final = "leader_stopped"
 """The previous leader announced its shutdown."""
-REASON_LEADER_DISCONNECTED: Final = "lost"
+REASON_LEADER_DISCONNECTED: Final = "leader_disconnected"
 """The connection to the previous leader was lost."""
-REASON_LEADER_TIMED_OUT: Final = "silent"
+REASON_LEADER_TIMED_OUT: Final = "leader_timed_out"
 """This node saw neither a shutdown nor a lost connection, so it assumes that the previous leader timed out."""
 
 
@@ -64,16 +64,16 @@ class ClusterEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     at_ms: int
     """Unix time in milliseconds on this node's clock. It is unique among the node's events."""
-    kind: str = msgspec.field(name="what")
+    kind: str
     """One of the `EVENT_*` constants."""
     service: str = ""
     node: NodeId = NO_NODE
-    term: int = msgspec.field(default=0, name="generation")
-    previous_leader: NodeId = msgspec.field(default=NO_NODE, name="former")
+    term: int = 0
+    previous_leader: NodeId = NO_NODE
     """The previous leader, for `EVENT_LEADER_ELECTED`."""
-    reason: str = msgspec.field(default="", name="why")
+    reason: str = ""
     """The cause of an election, transfer or stall. The `EVENT_*` constants document the possible values."""
-    duration_ms: int = msgspec.field(default=0, name="took_ms")
+    duration_ms: int = 0
     """How long the group had no leader, or how long the stall lasted."""
 
 

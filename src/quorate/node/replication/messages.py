@@ -64,7 +64,7 @@ class Forward(Message, frozen=True, array_like=True, tag="Forward", gc=False):
     batch: Batch
 
 
-class ForwardRejected(Message, frozen=True, array_like=True, tag="ForwardRefused", gc=False):
+class ForwardRejected(Message, frozen=True, array_like=True, tag="ForwardRejected", gc=False):
     """Tells a follower that the batch of commands that it forwarded to the leader was not appended to the log.
 
     If `disk_full` is false, the node is no longer the leader or does not know the sender as a member.
@@ -75,31 +75,31 @@ class ForwardRejected(Message, frozen=True, array_like=True, tag="ForwardRefused
     disk_full: bool
 
 
-class ServiceMessage(Message, frozen=True, array_like=True, tag="Note", gc=False):
+class ServiceMessage(Message, frozen=True, array_like=True, tag="ServiceMessage", gc=False):
     """An opaque message from a service's frontend to the same service's frontend on another node."""
 
     content: bytes
 
 
-class DiskStatus(Message, frozen=True, array_like=True, tag="Room", gc=False):
+class DiskStatus(Message, frozen=True, array_like=True, tag="DiskStatus", gc=False):
     """Reports whether the sender's disk is full, so that the leader can reject writes that no quorum can store."""
 
     full: bool
 
 
-class PauseForwarding(Message, frozen=True, array_like=True, tag="Hold", gc=False):
+class PauseForwarding(Message, frozen=True, array_like=True, tag="PauseForwarding", gc=False):
     """Asks a follower to stop forwarding commands in this term, because the leader is about to transfer leadership."""
 
     term: int
 
 
-class ForwardingPaused(Message, frozen=True, array_like=True, tag="Held", gc=False):
+class ForwardingPaused(Message, frozen=True, array_like=True, tag="ForwardingPaused", gc=False):
     """A follower's confirmation, before a leadership transfer, that none of its forwarded commands is in flight."""
 
     term: int
 
 
-class ResumeForwarding(Message, frozen=True, array_like=True, tag="HoldEnded", gc=False):
+class ResumeForwarding(Message, frozen=True, array_like=True, tag="ResumeForwarding", gc=False):
     """Tells a follower to resume forwarding commands, because the leadership transfer in this term was abandoned."""
 
     term: int
@@ -123,7 +123,7 @@ class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: int
 
 
-class AppliedIndexes(Message, frozen=True, array_like=True, tag="Positions", gc=False):
+class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes", gc=False):
     """A node's periodic report of its applied index in each group, used to measure lag and to detect corruption."""
 
     applied: dict[int, int]
@@ -138,7 +138,7 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="Positions", gc=
     """The format that the sender writes. The other members adopt it."""
 
 
-class BootstrapPeers(Message, frozen=True, array_like=True, tag="Met", gc=False):
+class BootstrapPeers(Message, frozen=True, array_like=True, tag="BootstrapPeers", gc=False):
     """During cluster bootstrap, lists the founding members and incarnations that the sender has met and persisted."""
 
     incarnations: dict[int, str]
@@ -148,7 +148,7 @@ class Stopping(Message, frozen=True, array_like=True, tag="Stopping", gc=False):
     """Tells the peers that the sending node is shutting down gracefully and no longer accepts leadership."""
 
 
-class StatusRequest(Message, frozen=True, array_like=True, tag="Look", gc=False):
+class StatusRequest(Message, frozen=True, array_like=True, tag="StatusRequest", gc=False):
     """Requests a peer's status and recent events for display in the sender's web console."""
 
     after_ms: int
@@ -156,7 +156,7 @@ class StatusRequest(Message, frozen=True, array_like=True, tag="Look", gc=False)
     wants_samples: bool
 
 
-class StatusResponse(Message, frozen=True, array_like=True, tag="Report", gc=False):
+class StatusResponse(Message, frozen=True, array_like=True, tag="StatusResponse", gc=False):
     """A peer's response to a `StatusRequest`: its status, recent events and metric samples for the web console."""
 
     status: bytes
@@ -166,7 +166,7 @@ class StatusResponse(Message, frozen=True, array_like=True, tag="Report", gc=Fal
     """The metric samples, encoded as JSON, or empty."""
 
 
-class TransferRequest(Message, frozen=True, array_like=True, tag="Yield", gc=False):
+class TransferRequest(Message, frozen=True, array_like=True, tag="TransferRequest", gc=False):
     """Asks a group's leader, on behalf of an operator, to transfer leadership to `target`."""
 
     target: int
@@ -187,7 +187,7 @@ class WakeUp(Message, frozen=True, array_like=True, tag="WakeUp", gc=False):
     """Wakes the receiver's replica, because the sender's replica has woken, cannot sleep or is being removed."""
 
 
-class ReplicaEnvelope(Message, frozen=True, array_like=True, tag="Envelope", gc=False):
+class ReplicaEnvelope(Message, frozen=True, array_like=True, tag="ReplicaEnvelope", gc=False):
     """A group's encoded message, with the IDs of the two replicas. Both are 0 for a message without an envelope."""
 
     sender_replica: BoundedInt

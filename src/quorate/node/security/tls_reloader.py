@@ -31,7 +31,7 @@ class ClientCertPolicy(enum.Enum):
 
     CLIENTS = "clients"
     """Service clients, which need a certificate only if `client_ca` is set."""
-    ADMINS = "people"
+    ADMINS = "admins"
     """Operators and observers, who may present a token instead of a certificate signed by `ca`."""
     NODES = "nodes"
     """Peer nodes, which need a certificate signed by `ca`."""

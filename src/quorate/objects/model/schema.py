@@ -33,7 +33,7 @@ class StateSchema(msgspec.Struct, frozen=True):
     """The class version, or 0 for an eventually consistent class, which has none."""
     fields: dict[str, str]
     """Maps each field name to its type. Fields of nested classes have qualified names, such as `Stay.nights`."""
-    with_default: tuple[str, ...] = msgspec.field(default=(), name="with_default")
+    with_default: tuple[str, ...] = ()
     has_upgrade: bool = False
 
     @property

@@ -145,7 +145,7 @@ def is_same_caller(first: str | None, second: str | None) -> bool:
     return first == second or first is None or second is None
 
 
-class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls"):
+class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
     """Asks the worker to run calls on one object in order, each on the state that the previous call produced."""
 
     work_id: int
@@ -172,7 +172,7 @@ class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tasks: tuple[TaskSpec, ...] = ()
 
 
-class BatchResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls_done"):
+class BatchResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="BatchResult"):
     """The worker's response to a `CallBatch`: one result per call, and the object's new state."""
 
     work_id: int
@@ -195,14 +195,14 @@ class BatchResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="c
     """
 
 
-class ReadObject(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="read"):
+class ReadObject(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="ReadObject"):
     """Asks the node for the state of an object that a running transaction needs."""
 
     work_id: int
     target: ObjectName
 
 
-class ObjectState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="state"):
+class ObjectState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="ObjectState"):
     """Supplies an object's state to a transaction. A missing object has revision 0 and the state None."""
 
     work_id: int
@@ -212,7 +212,7 @@ class ObjectState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="s
     state: bytes | None
 
 
-class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run"):
+class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="RunTransaction"):
     """Asks the worker to run a transaction function."""
 
     work_id: int
@@ -236,7 +236,7 @@ class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the transaction deleted the object, even if it created it again afterwards."""
 
 
-class TransactionResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="run_done"):
+class TransactionResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="TransactionResult"):
     """The result of a transaction, to be committed atomically if none of the objects that it read has changed."""
 
     work_id: int
@@ -250,13 +250,13 @@ class TransactionResult(msgspec.Struct, frozen=True, array_like=True, gc=False, 
     """The transaction was abandoned because it read a revision that is not assigned yet (`ObjectState.revision`)."""
 
 
-class CancelWork(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="stop"):
+class CancelWork(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CancelWork"):
     """Tells the worker to abandon a work item whose result is no longer needed."""
 
     work_id: int
 
 
-class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="send"):
+class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="OutboundRequest"):
     """Asks the worker to send the HTTP request of a task that is due. The node never sends these itself."""
 
     work_id: int
@@ -268,7 +268,7 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     secrets_dir: str = ""
 
 
-class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="sent"):
+class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="OutboundResult"):
     """The HTTP status that the worker reports to the node after sending a scheduled task's outbound request."""
 
     work_id: int
@@ -280,7 +280,7 @@ class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Whether the allow-list forbids the request."""
 
 
-class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="catalogue"):
+class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Catalogue"):
     """Lists the classes and transactions that a worker has loaded. It is the worker's first message."""
 
     digest: str

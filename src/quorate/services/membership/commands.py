@@ -60,7 +60,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
     """The base class of all membership commands."""
 
 
-class FormCluster(Command, frozen=True, tag="Form"):
+class FormCluster(Command, frozen=True, tag="FormCluster"):
     """A command that creates version 1 of the cluster membership from the founding members and their incarnations."""
 
     cluster_id: str
@@ -106,7 +106,7 @@ class IncrementVersion(Command, frozen=True, tag="IncrementVersion"):
     expected_version: int
 
 
-class BindIncarnation(Command, frozen=True, tag="Bind"):
+class BindIncarnation(Command, frozen=True, tag="BindIncarnation"):
     """Records the incarnation of a learner that has joined for the first time or with a new data directory."""
 
     node: int
@@ -120,7 +120,7 @@ class BindIncarnation(Command, frozen=True, tag="Bind"):
     """
 
 
-class Resync(Command, frozen=True, tag="Refill"):
+class Resync(Command, frozen=True, tag="Resync"):
     """Demotes a voter that has returned with a new data directory to a learner, until it has caught up again."""
 
     node: int
@@ -131,7 +131,7 @@ class Resync(Command, frozen=True, tag="Refill"):
     """See `BindIncarnation.previous_incarnation`."""
 
 
-class UpdateAddresses(Command, frozen=True, tag="Moved"):
+class UpdateAddresses(Command, frozen=True, tag="UpdateAddresses"):
     """Updates a member's addresses and name, without changing the membership version."""
 
     node: int
@@ -142,7 +142,7 @@ class UpdateAddresses(Command, frozen=True, tag="Moved"):
     client_addresses: tuple[tuple[str, str], ...] = ()
 
 
-class VersionReached(Command, frozen=True, tag="Reached"):
+class VersionReached(Command, frozen=True, tag="VersionReached"):
     """A command that records that a consensus group has committed the configuration of a membership version."""
 
     group: int

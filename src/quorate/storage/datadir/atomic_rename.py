@@ -32,8 +32,8 @@ class CorruptRenamePlanError(Exception):
 class RenamePurpose(StrEnum):
     """The operation for which a data directory's files are renamed together: a quarantine or a rebuild."""
 
-    QUARANTINE = "set-aside"
-    REBUILD = "start-over"
+    QUARANTINE = "quarantine"
+    REBUILD = "rebuild"
 
 
 class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,11 +43,11 @@ class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     purpose: RenamePurpose
-    archive_dir: str = msgspec.field(name="folder")
+    archive_dir: str
     """The directory that receives the old files, and a `WHY.txt` that contains the reason."""
-    reason: str = msgspec.field(name="why")
-    to_archive: tuple[tuple[str, str], ...] = msgspec.field(name="away")
-    to_install: tuple[tuple[str, str], ...] = msgspec.field(default=(), name="into")
+    reason: str
+    to_archive: tuple[tuple[str, str], ...]
+    to_install: tuple[tuple[str, str], ...] = ()
     """The new files that replace the old ones. They are moved only after the renames in `to_archive` are durable."""
 
 

@@ -103,8 +103,8 @@ class _IdentityRecord(msgspec.Struct, frozen=True):
     cluster_id: str
     node: int
     incarnation: str
-    founders: dict[int, str] = msgspec.field(default_factory=dict, name="formation")
-    discovered_founders: dict[int, str] = msgspec.field(default_factory=dict, name="met")
+    founders: dict[int, str] = {}
+    discovered_founders: dict[int, str] = {}
     addresses: dict[int, str] = {}
     voters: list[int] = []
     recovered_from: str = ""

@@ -194,7 +194,7 @@ def test_hello_without_services_defaults_to_zookeeper() -> None:
 
 def test_wire_version_is_checked_before_other_fields() -> None:
     first = {
-        "type": "hello",
+        "type": "Hello",
         "wire_version": 1,
         "cluster": "orders",
         "protocol": "raft",
@@ -204,7 +204,7 @@ def test_wire_version_is_checked_before_other_fields() -> None:
         "purpose": "messages",
         "admin": "",
     }
-    later = {"type": "hello", "wire_version": 99, "release": "7.0", "node": "zero", "purpose": "gossip", "cluster": 5}
+    later = {"type": "Hello", "wire_version": 99, "release": "7.0", "node": "zero", "purpose": "gossip", "cluster": 5}
     handshake = FakePeerAdmission(identity(1)).handshake
     for body, expected_error in (
         (first, f"wire version 1, but this node uses {WIRE_VERSION} (Quorate unknown and {__version__})"),
@@ -248,7 +248,7 @@ def test_hello_without_formats_defaults_to_format_3() -> None:
 
 
 def test_rejections_are_compatible_with_wire_version_1() -> None:
-    class V1Reject(msgspec.Struct, tag="unwelcome"):
+    class V1Reject(msgspec.Struct, tag="HelloReject"):
         """The rejection message of wire version 1, which had no code."""
 
         reason: str
@@ -264,7 +264,7 @@ def test_rejections_are_compatible_with_wire_version_1() -> None:
 def test_unknown_rejection_code_maps_to_other() -> None:
     admission = FakePeerAdmission(identity(1))
     with pytest.raises(HandshakeError, match="it rejected this node: full moon"):
-        admission.handshake.verify_reply(0, encode({"type": "unwelcome", "reason": "full moon", "code": "moon"}))
+        admission.handshake.verify_reply(0, encode({"type": "HelloReject", "reason": "full moon", "code": "moon"}))
     assert [rejection[1] for rejection in admission.rejections] == [RejectionCode.OTHER]
 
 
@@ -324,15 +324,15 @@ def test_largest_hello_fits_handshake_frame() -> None:
 
 # --- fuzzing ---------------------------------------------------------------------------------
 
-TEXTS = st.text(max_size=40) | st.sampled_from(["orders", "raft", incarnation(0), "10.0.0.1:7400", "hello", "messages"])
+TEXTS = st.text(max_size=40) | st.sampled_from(["orders", "raft", incarnation(0), "10.0.0.1:7400", "Hello", "messages"])
 VALUES = (
     st.none() | st.integers(-(1 << 63), (1 << 63) - 1) | TEXTS | st.dictionaries(st.integers(-2, 9), TEXTS, max_size=3)
 )
 VALID_MESSAGES = {
-    "hello": msgspec.to_builtins(make_hello(identity(0), 1, ConnectionPurpose.MESSAGES)),
-    "welcome": msgspec.msgpack.decode(ack_from(1)),
-    "unwelcome": msgspec.msgpack.decode(encode(HelloReject("no"))),
-    "portrait": msgspec.msgpack.decode(
+    "Hello": msgspec.to_builtins(make_hello(identity(0), 1, ConnectionPurpose.MESSAGES)),
+    "HelloAck": msgspec.msgpack.decode(ack_from(1)),
+    "HelloReject": msgspec.msgpack.decode(encode(HelloReject("no"))),
+    "NodeInfo": msgspec.msgpack.decode(
         encode(NodeInfo(WIRE_VERSION, "0", "orders", "", "raft", 1, incarnation(1), "h:1"))
     ),
 }

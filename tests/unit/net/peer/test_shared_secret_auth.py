@@ -129,13 +129,13 @@ def test_replayed_handshake_is_rejected() -> None:
     wait(simulation, 1)
     message = bytes(FrameEncoder().encode(["do this"]))
     reply = send_raw(simulation, recorded[0], recorded[1] + message)
-    assert b"challenge" in reply and len(reply) < 100
+    assert b"AuthChallenge" in reply and len(reply) < 100
     assert node1.admission.admitted == [] and node1.received == []
 
 
 def test_proof_is_bound_to_target_node_and_hello() -> None:
     node0, node1 = SharedSecret(SECRET, Random(0)), SharedSecret(SECRET, Random(1))
-    client_auth = ClientAuthenticator(node0, 1, b"hello")
+    client_auth = ClientAuthenticator(node0, 1, b"Hello")
     for node, is_target in ((1, True), (2, False)):
         server_auth = ServerAuthenticator(node1, node)
         if not is_target:
@@ -147,7 +147,7 @@ def test_proof_is_bound_to_target_node_and_hello() -> None:
         response = client_auth.respond(_body(challenge))
         with pytest.raises(HandshakeError):
             server_auth.on_frame(_body(AuthResponse(response.proof, b"another")))
-        assert server_auth.on_frame(_body(response)) == b"hello"
+        assert server_auth.on_frame(_body(response)) == b"Hello"
     assert isinstance(
         ServerAuthenticator(node1, 2).on_frame(_body(ClientAuthenticator(node0, ANY_NODE, b"").request)), AuthChallenge
     )
@@ -156,7 +156,7 @@ def test_proof_is_bound_to_target_node_and_hello() -> None:
 @given(noise=st.binary(max_size=60), offset=st.integers(0, 80))
 def test_bytes_without_valid_proof_are_rejected(noise: bytes, offset: int) -> None:
     secret = SharedSecret(SECRET, Random(0))
-    client_auth = ClientAuthenticator(secret, 1, b"hello")
+    client_auth = ClientAuthenticator(secret, 1, b"Hello")
     for frame in (_body(client_auth.request), _body(AuthResponse(bytes(32), b""))):
         for body in (noise, frame[:offset] + noise + frame[offset + len(noise) :]):
             server_auth = ServerAuthenticator(secret, 1)

@@ -190,7 +190,7 @@ def test_malformed_reply_fails_the_transfer(reply: bytes) -> None:
     simulation.run(simulation.boot(SENDER), scenario())
 
 
-@pytest.mark.parametrize("last_message", ["nothing", "welcome"])
+@pytest.mark.parametrize("last_message", ["nothing", "HelloAck"])
 def test_unresponsive_receiver_times_out(last_message: str) -> None:
     """The peer accepts the connection but never reads. In the second case it sends a `HelloAck` first."""
     simulation = Simulation()
@@ -199,7 +199,7 @@ def test_unresponsive_receiver_times_out(last_message: str) -> None:
 
     async def stop_reading(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writers.append(writer)
-        if last_message == "welcome":
+        if last_message == "HelloAck":
             writer.write(FrameEncoder().encode(HelloAck("0.1", "", 1, incarnation(1), "", f"{FAULTY_PEER}:{PORT}", {})))
         writer.transport.pause_reading()  # type: ignore[attr-defined]
 

@@ -167,10 +167,14 @@ def test_stream_promptly_reports_leader_loss_and_the_new_leader() -> None:
     successor = cluster.wait_for_leader()
     events = page.next_event("events")
     while not (
-        elections := [event for event in events[str(third)] if event["what"] == "led" and event.get("former") == leader]
+        elections := [
+            event
+            for event in events[str(third)]
+            if event["kind"] == "leader_elected" and event.get("previous_leader") == leader
+        ]
     ):
         events = page.next_event("events")
-    assert {(event["node"], event["why"]) for event in elections if event["service"] == "zookeeper"} == {
+    assert {(event["node"], event["reason"]) for event in elections if event["service"] == "zookeeper"} == {
         (successor, "lost")
     }
     page.close()

@@ -26,7 +26,7 @@ from quorate.lab.simulation.harness.operator import SimulatedOperator, members_o
 from quorate.lab.simulation.harness.shard_operator import ShardOperator
 from quorate.lab.simulation.invariants.observer import InvariantObserver
 from quorate.lab.simulation.runtime.message_faults import MessageFaults
-from quorate.lab.simulation.runtime.plan import RENAMED_FAULTS, Injection
+from quorate.lab.simulation.runtime.plan import Injection
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE
@@ -156,9 +156,7 @@ class World:
 
     def random_for(self, injection: Injection) -> Random:
         """Return a generator for an injection's random choices, independent of the rest of the plan."""
-        # A renamed fault is seeded with its former name, so that recorded seeds and plans reproduce the same runs.
-        name = next((old for old, new in RENAMED_FAULTS.items() if new == injection.fault), injection.fault)
-        return Random(f"{self.simulation.seed}/{name}/{injection.at_s!r}/{injection.target}")
+        return Random(f"{self.simulation.seed}/{injection.fault}/{injection.at_s!r}/{injection.target}")
 
     # --- targets ---------------------------------------------------------------------------------------
 

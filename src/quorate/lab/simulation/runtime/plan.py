@@ -9,11 +9,10 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
-from types import MappingProxyType
 
 import msgspec
 
@@ -31,23 +30,6 @@ MAX_OPERATIONS_PER_S = 100_000.0
 MAX_DURATION_S = 1_000_000.0
 TARGET_PATTERN = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
 
-RENAMED_FAULTS: Mapping[str, str] = MappingProxyType(
-    {
-        "loss": "packet-loss",
-        "resets": "connection-reset",
-        "power-loss-in-operation": "power-loss-during-io",
-        "power-loss-amid-names": "power-loss-after-dir-change",
-        "stop": "graceful-stop",
-        "coup": "leader-churn",
-        "transfer": "leader-transfer",
-        "crash-amid-change": "crash-during-reconfig",
-        "crash-amid-read": "crash-during-read",
-        "hurry": "write-burst",
-        "lasting-slow-disk": "persistent-slow-disk",
-    }
-)
-"""Maps each former fault name to its current name, so that older plan files still load."""
-
 
 class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One fault scheduled in a simulation plan, with its start time, duration and target."""
@@ -56,7 +38,7 @@ class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Key in `quorate.lab.simulation.faults.FAULTS`."""
     at_s: float
     """True time at which the fault starts."""
-    for_s: float = msgspec.field(name="for_s")
+    for_s: float
     """Duration of the fault, or 0 if it is instantaneous."""
     target: str = ""
     """Affected machines, as a comma-separated list of node numbers, "leader", "follower", "majority", "all" and clients
@@ -199,20 +181,12 @@ def write_plan(plan: Plan, path: Path) -> None:
 
 
 def read_plan(path: Path) -> Plan:
-    """Load a plan file, and replace former fault names with the current ones.
+    """Load a plan file.
 
     Raises `OSError` if the file cannot be read, and `ValueError` if it is malformed. Use `find_plan_error` to validate
     the values.
     """
     try:
-        plan = msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
+        return msgspec.json.decode(path.read_bytes(), type=Plan, strict=True)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ValueError(f"{path} is not a valid simulator plan: {error}") from error
-    return msgspec.structs.replace(
-        plan,
-        faults=tuple(RENAMED_FAULTS.get(name, name) for name in plan.faults),
-        injections=tuple(
-            msgspec.structs.replace(injection, fault=RENAMED_FAULTS.get(injection.fault, injection.fault))
-            for injection in plan.injections
-        ),
-    )

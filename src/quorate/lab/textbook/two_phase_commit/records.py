@@ -20,7 +20,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int
 
 
-class IncarnationStarted(Record, frozen=True, array_like=True, tag="Opened"):
+class IncarnationStarted(Record, frozen=True, array_like=True, tag="IncarnationStarted"):
     """The first two-phase commit log record of an incarnation, which fences off all earlier incarnations.
 
     It is ignored unless exactly `preceding_records` records were accepted before it.

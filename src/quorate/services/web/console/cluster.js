@@ -177,7 +177,7 @@ function groupRow(name) {
     { "data-key": name },
     make("th", { scope: "row" }, shard ? name : make("a", { href: `#/data/${service}` }, service)),
     make("td", {}, leader ? nodeName(leader.leader) : make("b", { className: "bad" }, t("nobody"))),
-    make("td", {}, group.protocol && [`${t(`generation.${termName}`)} ${term ?? ""}`, make("span", { className: "quiet" }, ` ${group.protocol}`)]),
+    make("td", {}, group.protocol && [`${t(`term.${termName}`)} ${term ?? ""}`, make("span", { className: "quiet" }, ` ${group.protocol}`)]),
     make(
       "td",
       {},
@@ -223,7 +223,7 @@ function timeline() {
     make(
       "ol",
       { className: "events" },
-      newest.slice(0, showAllEvents ? 200 : COLLAPSED_EVENT_COUNT).map((event) => make("li", { "data-key": `${event.at_ms}-${event.what}` }, make("time", { className: "quiet" }, time(event.at_ms)), make("span", { className: event.kind }, describeEvent(event)))),
+      newest.slice(0, showAllEvents ? 200 : COLLAPSED_EVENT_COUNT).map((event) => make("li", { "data-key": `${event.at_ms}-${event.kind}` }, make("time", { className: "quiet" }, time(event.at_ms)), make("span", { className: event.severity }, describeEvent(event)))),
     ),
     newest.length > COLLAPSED_EVENT_COUNT && make("button", { type: "button", className: "plain", onclick: () => ((showAllEvents = !showAllEvents), scheduleRender()) }, t(showAllEvents ? "less" : "more")),
   );
@@ -253,7 +253,7 @@ export function showCluster() {
         make(
           "table",
           {},
-          make("thead", {}, make("tr", {}, ["service", "leader", "generation", "replicas", "rate", "contents"].map((name) => make("th", { scope: "col" }, t(`column.${name}`))))),
+          make("thead", {}, make("tr", {}, ["service", "leader", "term", "replicas", "rate", "contents"].map((name) => make("th", { scope: "col" }, t(`column.${name}`))))),
           make("tbody", {}, services().flatMap(serviceRows)),
         ),
       ),

@@ -4,8 +4,8 @@ import { services, state } from "./state.js";
 import { duration, t } from "./words.js";
 
 const DUPLICATE_WINDOW_MS = 5_000;
-const REASON_PRIORITY = ["handed", "stops", "lost", "yields", "silent", "again", "first"]; // most specific first
-const SEVERITIES = { lost: "bad", slow: "warn", led: "", removed: "warn" };
+const REASON_PRIORITY = ["transferred", "leader_stopped", "leader_disconnected", "stepped_down", "leader_timed_out", "reelected", "first_leader"]; // most specific first
+const SEVERITIES = { peer_disconnected: "bad", stall: "warn", member_removed: "warn" };
 
 /** Return the deduplicated events of all nodes, oldest first. */
 export function mergedEvents() {
@@ -14,54 +14,54 @@ export function mergedEvents() {
   const merged = [];
   const electionsByTerm = new Map();
   const transferReasons = new Map();
-  for (const event of all) if (event.what === "handed") transferReasons.set(`${event.service} ${event.generation}`, event.why);
-  const firstElectionMs = all.find((event) => event.what === "led")?.at_ms ?? 0; // ignore connection events during cluster startup
+  for (const event of all) if (event.kind === "leadership_transferred") transferReasons.set(`${event.service} ${event.term}`, event.reason);
+  const firstElectionMs = all.find((event) => event.kind === "leader_elected")?.at_ms ?? 0; // ignore connection events during cluster startup
   const disconnected = new Set();
   for (const event of all) {
     if (event.at_ms < firstElectionMs) continue;
-    if (event.what === "handed" || (event.service && !services().includes(event.service.split("/")[0]))) continue;
-    if (event.what === "led") {
-      const key = `${event.service} ${event.generation ?? 0}`;
+    if (event.kind === "leadership_transferred" || (event.service && !services().includes(event.service.split("/")[0]))) continue;
+    if (event.kind === "leader_elected") {
+      const key = `${event.service} ${event.term ?? 0}`;
       const existing = electionsByTerm.get(key);
-      if (transferReasons.has(key)) Object.assign(event, { why: "handed", reason: transferReasons.get(key) });
+      if (transferReasons.has(key)) Object.assign(event, { reason: "transferred", transferReason: transferReasons.get(key) });
       if (!existing) {
         electionsByTerm.set(key, event);
         merged.push(event);
-      } else if (REASON_PRIORITY.indexOf(event.why) < REASON_PRIORITY.indexOf(existing.why)) {
-        Object.assign(existing, { why: event.why, former: event.former, took_ms: Math.max(existing.took_ms ?? 0, event.took_ms ?? 0) });
+      } else if (REASON_PRIORITY.indexOf(event.reason) < REASON_PRIORITY.indexOf(existing.reason)) {
+        Object.assign(existing, { reason: event.reason, previous_leader: event.previous_leader, duration_ms: Math.max(existing.duration_ms ?? 0, event.duration_ms ?? 0) });
       }
       continue;
     }
-    const isAboutPeer = event.what !== "slow";
-    if (isAboutPeer && merged.some((other) => other.what === event.what && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS)) continue;
-    if (event.what === "found" && !disconnected.delete(event.node)) continue;
-    if (event.what === "lost" || event.what === "stops") disconnected.add(event.node);
+    const isAboutPeer = event.kind !== "stall";
+    if (isAboutPeer && merged.some((other) => other.kind === event.kind && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS)) continue;
+    if (event.kind === "peer_connected" && !disconnected.delete(event.node)) continue;
+    if (event.kind === "peer_disconnected" || event.kind === "peer_stopping") disconnected.add(event.node);
     merged.push(event);
   }
-  for (const event of merged) event.kind = SEVERITIES[event.what] ?? "";
+  for (const event of merged) event.severity = SEVERITIES[event.kind] ?? "";
   return merged;
 }
 
 /** Return a service's leadership periods as [{ node, from, until }]. `node` is -1 for a period without a leader. */
 export function leaderPeriods(service, all) {
   // Until the first reshard, shard 0 has the name of its service.
-  const elections = all.filter((event) => event.what === "led" && [event.service, `${event.service}/0`].includes(service));
+  const elections = all.filter((event) => event.kind === "leader_elected" && [event.service, `${event.service}/0`].includes(service));
   const periods = [];
   for (const [index, event] of elections.entries()) {
     const previous = periods.at(-1);
     if (previous) {
-      previous.until = event.at_ms - (event.took_ms ?? 0);
-      if (event.took_ms) periods.push({ node: -1, from: previous.until, until: event.at_ms });
+      previous.until = event.at_ms - (event.duration_ms ?? 0);
+      if (event.duration_ms) periods.push({ node: -1, from: previous.until, until: event.at_ms });
     }
     periods.push({ node: event.node ?? -1, from: event.at_ms, until: index === elections.length - 1 ? state.at : event.at_ms });
   }
   return periods;
 }
 
-export function describeEvent({ what, service, node = -1, former = -1, why, reason, took_ms, by }) {
-  if (what === "slow") return t(`event.slow.${why}`, { by, time: duration(took_ms) });
-  if (what !== "led") return t(`event.${what}`, { node });
-  const cause = t(`why.${why}`, { former, reason: reason && t(`reason.${reason}`) });
-  const gap = took_ms ? t("event.gap", { time: duration(took_ms) }) : "";
-  return `${t("event.led", { node, service })}${cause}${gap}`;
+export function describeEvent({ kind, service, node = -1, previous_leader = -1, reason, transferReason, duration_ms, by }) {
+  if (kind === "stall") return t(`event.stall.${reason}`, { by, time: duration(duration_ms) });
+  if (kind !== "leader_elected") return t(`event.${kind}`, { node });
+  const cause = t(`election.${reason}`, { previous_leader, reason: transferReason && t(`reason.${transferReason}`) });
+  const gap = duration_ms ? t("event.gap", { time: duration(duration_ms) }) : "";
+  return `${t("event.leader_elected", { node, service })}${cause}${gap}`;
 }
