@@ -25,16 +25,16 @@ import quorate
 from quorate.node.config.config import render_config
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
-from tests.compat.zookeeper.test_curator import HAS_CURATOR, JAVA
-from tests.e2e.test_eventual_objects import call, start_cluster, start_nodes
 from tests.support.consul_http import call_consul
 from tests.support.e2e import bank
+from tests.support.e2e.cart_cluster import call, start_cluster, start_nodes
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
 from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.up_command import UpCommand
 from tests.support.etcd.servers import require_etcd, running_etcdctl
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
+from tests.support.zookeeper.curator import HAS_CURATOR, JAVA
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Locator, Page, Route

@@ -6,95 +6,37 @@ with one-replica reads, because a quorum read would repair the differences that 
 
 from __future__ import annotations
 
-import contextlib
-import json
 import shutil
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPException
+from collections.abc import Callable
+from http.client import HTTPException
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
-from tests.e2e.operations.test_sharding import change, shard_list, wait_until_healthy
-from tests.support.e2e import cart
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, running
+from tests.support.e2e.cart_cluster import (
+    CODE,
+    EMPTY,
+    assert_no_tracebacks,
+    call,
+    delete,
+    read,
+    request,
+    start_cluster,
+    start_nodes,
+    wait_for_carts,
+)
+from tests.support.e2e.cluster import Cluster, Node, eventually, running
+from tests.support.e2e.shards import change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
-CODE = Path(cart.__file__)
-EMPTY: Mapping[str, Any] = {"items": [], "views": 0}
 KEYS = [f"c{number}" for number in range(200)]
-
-
-@dataclass(frozen=True)
-class Response:
-    status: int
-    body: Any
-    token: str
-
-
-def request(node: Node, method: str, path: str, arguments: object = None, **headers: str) -> Response:
-    """Send a request for a cart to one node. Each keyword is the name of a header without its `quorate-` prefix."""
-    fields = {"content-type": "application/json", **{f"quorate-{name}": value for name, value in headers.items()}}
-    with contextlib.closing(HTTPConnection(str(node.config.listen["objects"]), timeout=READY_TIMEOUT_S)) as connection:
-        connection.request(method, f"/cart/{path}", None if arguments is None else json.dumps(arguments), fields)
-        response = connection.getresponse()
-        body = json.loads(response.read() or "null")
-        return Response(response.status, body, response.headers.get("quorate-token", ""))
-
-
-def call(node: Node, path: str, consistency: str = "one", **arguments: object) -> Response:
-    """Call a method, which must succeed at the first attempt."""
-    response = request(node, "POST", path, arguments, consistency=consistency)
-    assert response.status == 200, response
-    return response
-
-
-def delete(node: Node, key: str, consistency: str = "one") -> None:
-    response = request(node, "DELETE", key, consistency=consistency)
-    assert response.status in (200, 204), response
-
-
-def read(node: Node, key: str) -> Any:
-    """Return the fields of a cart on one node, or None if the node is not serving."""
-    with contextlib.suppress(OSError, HTTPException):
-        response = request(node, "GET", key)
-        return response.body if response.status == 200 else None
-    return None
-
-
-def start_nodes(cluster: Cluster, *nodes: Node) -> None:
-    for node in nodes:
-        cluster.start_node(node)
-    eventually(lambda: all(read(node, "probe") is not None for node in nodes), "the nodes serve carts")
-
-
-def start_cluster(make_cluster: MakeCluster, nodes: int = 3, code: Path = CODE, **settings: Any) -> Cluster:
-    cluster = make_cluster(nodes, {"objects": {"code": str(code)}, **settings}, services=["objects"]).start()
-    eventually(
-        lambda: all(node.require_status().raw["format"] >= EVENTUAL_FORMAT for node in cluster.nodes),
-        "every node has adopted the format",
-    )
-    return cluster
-
-
-def wait_for_carts(nodes: Iterable[Node], expected: Mapping[str, Any]) -> None:
-    for node in nodes:
-        for key, fields in expected.items():
-            eventually(lambda: read(node, key) == fields, f"node {node.node} has {key} = {fields!s:.200}")  # noqa: B023
-
-
-def assert_no_tracebacks(cluster: Cluster) -> None:
-    for node in [*cluster.nodes, *cluster.removed_nodes]:
-        assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
 
 
 class Views:

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from quorate.common.runtime.framing import FrameEncoder
-from quorate.common.security.ca import CertificateAuthority
 from quorate.net.peer.handshake import LocalIdentity, make_hello
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose
 from quorate.node.config.config import TlsConfig, render_config
-from tests.e2e.operations.test_rolling_restart import CounterClient, restart, wait_for_increments
-from tests.support.e2e.cluster import Cluster, Node, eventually, running
+from tests.support.e2e.certificates import issue_certificates
+from tests.support.e2e.cluster import Node, eventually, running
+from tests.support.e2e.rolling_restart import CounterClient, restart, wait_for_increments
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -26,13 +26,6 @@ PLAINTEXT, BOTH, TLS = "clear", "both", "tls"
 PROBE_FRAME = bytes(
     FrameEncoder().encode(make_hello(LocalIdentity("tested", "", ANY_NODE, "", ""), ANY_NODE, ConnectionPurpose.PROBE))
 )
-
-
-def issue_certificates(cluster: Cluster, directory: Path) -> None:
-    """Create a CA and issue a certificate for each node."""
-    authority = CertificateAuthority.create(directory, cluster.name, 1)
-    for node in cluster.nodes:
-        authority.issue("node", str(node.node), ["127.0.0.1"], 1)
 
 
 def configure_peer_tls(node: Node, mode: str, directory: Path) -> None:

@@ -17,10 +17,10 @@ from click.testing import CliRunner
 
 from quorate.cli.main import main
 from quorate.node.config.config import TlsConfig, render_config
-from tests.e2e.test_peer_tls import issue_certificates
+from tests.support.cli.certs import certs
+from tests.support.e2e.certificates import issue_certificates
 from tests.support.e2e.cluster import Cluster, Node, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
-from tests.unit.cli.ops.test_certs import certs
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 

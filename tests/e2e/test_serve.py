@@ -25,9 +25,9 @@ import pytest
 import quorate
 from quorate.common.security.ca import CertificateAuthority
 from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.up_command import NODES, UpCommand, find_port_block
 from tests.support.paths import ROOT
-from tests.unit.objects.test_outbound_requests import receiver  # noqa: F401
 
 pytestmark = pytest.mark.processes
 
@@ -53,23 +53,6 @@ def serve(tmp_path: Path) -> Iterator[UpCommand]:
     command = UpCommand(tmp_path, ("serve", file), {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
     yield command
     command.stop()
-
-
-def request_json(url: str, body: Any = None, **headers: str) -> Any:
-    """Return the JSON body of the response, even for an error. Retry the connection, because a node may start late."""
-    data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
-
-    def attempt() -> bytes | None:
-        try:
-            with urllib.request.urlopen(request, timeout=60) as response:
-                return bytes(response.read())
-        except urllib.error.HTTPError as error:
-            return error.read()
-        except urllib.error.URLError:
-            return None
-
-    return json.loads(eventually(attempt, f"{url} responds"))
 
 
 @pytest.mark.thorough
@@ -238,7 +221,7 @@ async def who(t: quorate.Transaction) -> str | None:
 @pytest.mark.thorough
 def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
     tmp_path: Path,
-    receiver: tuple[int, list[str | None]],  # noqa: F811
+    receiver: tuple[int, list[str | None]],
 ) -> None:
     ports = PortReservation()
     peer, admin, port = ports.take(3)

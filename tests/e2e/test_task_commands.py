@@ -8,9 +8,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.e2e.test_serve import request_json
 from tests.support.cli.fake_admin_servers import fake_listener, http_response
 from tests.support.e2e.cluster import eventually, quorate, succeed
+from tests.support.e2e.json_requests import request_json
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]

@@ -16,7 +16,7 @@ from quorate.services.objects.store.commands import Commit, EnableOutbound, Swee
 from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.service_samples import NOW_MS
-from tests.unit.services.objects.test_store import apply, restore_store
+from tests.support.objects.store_helpers import apply, restore_store
 
 FORMAT_CHANGED_MESSAGE = (
     "an on-disk format changed. Increment format_version.NEWEST, enable the change only from that version on, and "

@@ -11,15 +11,11 @@ import gc
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from functools import cache, cached_property
-from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
-
-SOURCE = ROOT / "src"
+from tests.support.source_modules import MODULES, Module, imports_of, read_modules
 
 LAZY_IMPORT_EXCEPTIONS = {("quorate", "importlib")}
 """Allowed (module, import) pairs. The root package uses `importlib` to load its public names on first access."""
@@ -79,55 +75,6 @@ MAX_PACKAGE_MODULES = 15
 MAX_FUNCTION_LINES = 80
 
 
-@dataclass(frozen=True)
-class Module:
-    """A source file and its syntax tree."""
-
-    name: str
-    text: str
-    is_package: bool = False
-
-    @cached_property
-    def tree(self) -> ast.Module:
-        """The syntax tree. It is parsed lazily, because every process of a test run imports this module."""
-        return ast.parse(self.text)
-
-    @cached_property
-    def nodes(self) -> tuple[ast.AST, ...]:
-        """All nodes of the syntax tree. They are cached, because walking the tree takes longer than most rules."""
-        nodes: list[ast.AST] = [self.tree]
-        for node in nodes:  # The same order as `ast.walk`, without the cost of its three nested generators.
-            for value in vars(node).values():
-                if isinstance(value, list):
-                    nodes += [item for item in value if isinstance(item, ast.AST)]
-                elif isinstance(value, ast.AST):
-                    nodes.append(value)
-        return tuple(nodes)
-
-    @cached_property
-    def statements(self) -> tuple[ast.AST, ...]:
-        """The statements and `except` clauses at any depth. Without expressions, this is much faster than `nodes`."""
-        statements: list[ast.AST] = [*self.tree.body]
-        for statement in statements:
-            for block in ("body", "orelse", "finalbody", "handlers", "cases"):
-                statements += getattr(statement, block, ())
-        return tuple(statements)
-
-
-@cache
-def read_modules(directory: Path) -> dict[str, Module]:
-    modules = {}
-    for path in sorted(directory.rglob("*.py")):
-        parts = path.relative_to(directory).with_suffix("").parts
-        is_package = parts[-1] == "__init__"
-        name = ".".join(parts[:-1] if is_package else parts)
-        modules[name] = Module(name, path.read_text(encoding="utf-8"), is_package)
-    return modules
-
-
-MODULES = read_modules(SOURCE)
-
-
 @pytest.fixture(scope="module", autouse=True)
 def free_syntax_trees() -> Iterator[None]:
     """Free the trees after these tests, and disable the garbage collector until then, because scanning them is slow."""
@@ -138,34 +85,6 @@ def free_syntax_trees() -> Iterator[None]:
         for name in ("tree", "nodes", "statements"):
             vars(module).pop(name, None)
     gc.enable()
-
-
-def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Iterator[tuple[str, int]]:
-    """Yield the name and line number of every import in `module`.
-
-    `from quorate.a import b` counts as `quorate.a.b` if that is a module, and as `quorate.a` otherwise. Imports under
-    `TYPE_CHECKING` count too, except in the root package, which every module imports.
-    """
-    type_checking_nodes = {
-        candidate
-        for node in (module.statements if module.name == "quorate" else ())
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-        for candidate in ast.walk(node)
-    }
-    for node in module.statements:
-        if node in type_checking_nodes:
-            continue
-        if isinstance(node, ast.Import):
-            yield from ((alias.name, node.lineno) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            base = node.module or ""
-            if node.level:
-                parents = module.name.split(".")
-                parent_count = len(parents) - node.level + (1 if module.is_package else 0)
-                base = ".".join([*parents[:parent_count], *([node.module] if node.module else [])])
-            for alias in node.names:
-                candidate = f"{base}.{alias.name}"
-                yield (candidate if candidate in modules else base), node.lineno
 
 
 def pure_closure(modules: Mapping[str, Module] = MODULES) -> dict[str, str]:
@@ -306,6 +225,13 @@ def find_sleeps(module: Module) -> Iterator[str]:
             yield f"{module.name}:{node.lineno} imports sleep"
 
 
+def find_test_module_imports(module: Module, modules: Mapping[str, Module]) -> Iterator[str]:
+    """Yield a finding for each import of a test module, so that any test file can be changed or deleted on its own."""
+    for target, line in imports_of(module, modules):
+        if target in modules and target.rpartition(".")[2].startswith("test_"):
+            yield f"{module.name}:{line} imports {target}; move the shared code to tests/support"
+
+
 def check_rule(rule: Callable[[Module], Iterator[str]], modules: Mapping[str, Module]) -> None:
     fail_on_findings([finding for module in modules.values() for finding in rule(module)])
 
@@ -352,6 +278,12 @@ def test_code_follows_style_rules(directory: str) -> None:
 
 def test_tests_do_not_sleep() -> None:
     check_rule(find_sleeps, read_modules(ROOT / "tests"))
+
+
+def test_test_modules_are_not_imported() -> None:
+    modules = read_modules(ROOT / "tests")
+    assert "tests.project.test_architecture" in modules
+    check_rule(lambda module: find_test_module_imports(module, modules), modules)
 
 
 # --- each rule detects a violation ---------------------------------------------------------------------
@@ -456,3 +388,16 @@ def test_findings_fail_the_test() -> None:
 @pytest.mark.parametrize("text", ["import time\ntime.sleep(1)", "from time import sleep"])
 def test_sleep_is_detected(text: str) -> None:
     assert list(find_sleeps(Module("m", text)))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "import tests.test_a",
+        "from tests import test_a",
+        "from .test_a import b",
+        "def f():\n from tests.test_a import b",
+    ],
+)
+def test_import_of_test_module_is_detected(text: str) -> None:
+    assert list(find_test_module_imports(Module("tests.test_b", text), {"tests.test_a": Module("tests.test_a", "")}))

@@ -6,37 +6,16 @@ import json
 import re
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from tests.support.consul.servers import SERVERS, Agent, background
+from tests.support.consul.cli import Cli
+from tests.support.consul.servers import SERVERS, background
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.e2e.conda_programs import find_program
 
 pytestmark = [pytest.mark.thorough, pytest.mark.processes, pytest.mark.parametrize("server", SERVERS, scope="module")]
-
-
-@dataclass
-class Cli:
-    agent: Agent
-    token: str = ""
-
-    def command(self, words: str, *arguments: object) -> list[str]:
-        environment = [f"CONSUL_HTTP_ADDR={self.agent.address}", f"CONSUL_HTTP_TOKEN={self.token}"]
-        return ["env", *environment, find_program("consul"), *words.split(), *map(str, arguments)]
-
-    def __call__(self, words: str, *arguments: object, code: int = 0) -> str:
-        """Run `consul WORDS ARGUMENTS`, check its exit code, and return its output."""
-        command = self.command(words, *arguments)
-        result = subprocess.run(command, input="", capture_output=True, text=True, timeout=READY_TIMEOUT_S, check=False)
-        assert result.returncode == code, result.stdout + result.stderr
-        return (result.stdout + result.stderr).strip()
-
-    @property
-    def node(self) -> str:
-        return str(self.agent.get("agent/self")["Config"]["NodeName"])
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.consul.test_cli import Cli
+from tests.support.consul.cli import Cli
 from tests.support.consul.servers import agent_of
 from tests.support.fixtures.process_cluster import MakeCluster
 

@@ -148,7 +148,7 @@ def test_make_mirror_copies_existing_keys_and_new_changes(
 
 
 def test_restore_rejects_corrupt_and_foreign_files_without_writing(tmp_path: Path) -> None:
-    from tests.unit.services.etcd.backup.test_bbolt import make_entries, write_database
+    from tests.support.etcd.bbolt_files import make_entries, write_database
 
     valid_database = write_database({b"key": make_entries(300)})
     files = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -10,11 +9,7 @@ import pytest
 from kazoo.security import make_digest_acl
 
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, succeed
-
-JARS = [Path("/usr/share/java") / name for name in ("curator-recipes.jar", "slf4j-nop.jar")]
-"""The manifest of the first JAR lists all of its dependencies."""
-JAVA = ["java", "-XX:TieredStopAtLevel=1", "-cp", ":".join(map(str, JARS))]
-HAS_CURATOR = shutil.which("javac") is not None and all(jar.exists() for jar in JARS)
+from tests.support.zookeeper.curator import HAS_CURATOR, JAVA
 
 pytestmark = [
     pytest.mark.processes,

@@ -23,10 +23,10 @@ from kazoo.security import OPEN_ACL_UNSAFE
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import PING_XID, Op
 from quorate.node.config.address import Address
-from tests.compat.zookeeper.test_curator import JARS
 from tests.support.e2e.cluster import Cluster, Node, eventually, pause, succeed
 from tests.support.e2e.raw_zookeeper_client import RawClient, buffer, frame, get_data_body, request_body
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.zookeeper.curator import JARS
 
 pytestmark = pytest.mark.processes
 

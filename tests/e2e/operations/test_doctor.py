@@ -23,10 +23,10 @@ from quorate.common.security.ca import CertificateAuthority
 from quorate.node.config.config import TimingConfig, TlsConfig, render_config
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.testing.cluster import Cluster as PartitionableCluster
-from tests.e2e.operations.test_rolling_upgrade import Writer
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import Cluster, Node, eventually, pause, running, succeed
 from tests.support.e2e.preload import FAST_CLOCK, SLOW_SYNCS, build_library
+from tests.support.e2e.rolling_restart import Writer
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.operations.test_sharding import change, wait_until_healthy
-from tests.e2e.test_eventual_objects import (
+from tests.support.e2e.cart_cluster import (
     CODE,
     EMPTY,
     assert_no_tracebacks,
@@ -22,6 +21,7 @@ from tests.e2e.test_eventual_objects import (
     wait_for_carts,
 )
 from tests.support.e2e.cluster import Cluster, Node, eventually, fail, quorate, succeed
+from tests.support.e2e.shards import change, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]

@@ -4,60 +4,19 @@ from __future__ import annotations
 
 import signal
 import threading
-import time
 from typing import Any
 
 import pytest
-from kazoo.exceptions import ConnectionLoss, KazooException
+from kazoo.exceptions import KazooException
 
-from tests.support.e2e.cluster import Cluster, Node, eventually, fail, running, succeed
+from tests.support.e2e.cluster import Cluster, eventually, fail, running, succeed
+from tests.support.e2e.rolling_restart import CounterClient, restart, wait_for_increments
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
 ELECTION_TIMEOUT_MS = 5_000
 """Long enough that an election after a timeout cannot explain the progress that the test observes."""
-
-
-class CounterClient:
-    """A client that increments a counter continuously, and retries after a lost connection."""
-
-    def __init__(self, cluster: Cluster, path: str) -> None:
-        self.client = cluster.client()
-        self.path = path
-        self.client.create(path, b"0")
-        self.acknowledged = 0
-        self.connection_losses: list[float] = []
-        """The times at which an attempt failed with a lost connection."""
-
-    def write(self, stopping: threading.Event) -> None:
-        """Write until `stopping` is set. Any error other than a lost connection is raised and fails the test."""
-        while not stopping.is_set():
-            try:
-                self.client.set(self.path, b"%d" % (self.acknowledged + 1))
-            except ConnectionLoss:
-                self.connection_losses.append(time.monotonic())
-                stopping.wait(0.005)
-                continue
-            self.acknowledged += 1
-
-
-def restart(cluster: Cluster, node: Node) -> str:
-    """Stop the node with SIGTERM and restart it. Return what it logged during shutdown."""
-    since = len(node.log_text())
-    assert node.stop(signal.SIGTERM) == 0
-    shutdown_log = node.log_text()[since:]
-    cluster.start_node(node)
-    cluster.wait_ready()
-    return shutdown_log
-
-
-def wait_for_increments(counters: list[CounterClient], more: int = 20) -> None:
-    targets = [counter.acknowledged + more for counter in counters]
-    eventually(
-        lambda: all(c.acknowledged >= count for c, count in zip(counters, targets, strict=True)),
-        "the clients continue writing",
-    )
 
 
 @pytest.mark.thorough

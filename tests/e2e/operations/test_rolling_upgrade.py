@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import shutil
 import signal
-import threading
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 import pytest
-from kazoo.exceptions import ConnectionLoss
 
 import quorate
 from quorate.common.runtime.format_version import CONSUL_FORMAT, NEWEST
 from quorate.node.main import EXIT_BAD_CONFIG
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
 from tests.support.e2e.cluster import quorate as run_quorate
+from tests.support.e2e.rolling_restart import Writer
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -59,22 +58,6 @@ def next_release(tmp_path: Path) -> Path:
             text = text.replace(old, new)
         (package / name).write_text(text, encoding="utf-8")
     return package.parent
-
-
-class Writer:
-    """Creates znodes one after another, and records the acknowledged ones, which must never be lost."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.client = cluster.client()
-        self.client.create("/made")
-        self.acknowledged: list[str] = []
-
-    def write(self, stopping: threading.Event) -> None:
-        while not stopping.is_set():
-            try:
-                self.acknowledged.append(self.client.create("/made/", bytes(100), sequence=True))
-            except ConnectionLoss:
-                stopping.wait(0.005)
 
 
 def restart(cluster: Cluster, node: Node, source: Path | None) -> None:

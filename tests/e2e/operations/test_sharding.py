@@ -12,10 +12,9 @@ import signal
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 
@@ -25,6 +24,7 @@ from quorate.objects.protocol.slots import key_slot
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
+from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
@@ -32,35 +32,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 ACCOUNTS = 1_000
 CLIENTS = 8
 SETTINGS = {"objects": {"code": str(Path(bank.__file__))}}
-CHANGE_TIMEOUT_S = 180.0
 
 
 def urls_of(cluster: Cluster) -> list[str]:
     return [f"http://{node.config.listen['objects']}" for node in cluster.nodes if node.is_running()]
-
-
-def shard_list(cluster: Cluster) -> Mapping[str, Any]:
-    listing: Mapping[str, Any] = json.loads(succeed(cluster.command("shard", "list", "--json")))
-    return listing
-
-
-def change(cluster: Cluster, *arguments: str) -> str:
-    return succeed(cluster.command(*arguments, within_s=CHANGE_TIMEOUT_S))
-
-
-def wait_until_healthy(cluster: Cluster) -> None:
-    """Wait until every replica follows a leader, so that one more node may fail."""
-
-    def is_healthy() -> bool:
-        statuses = [node.status() for node in cluster.nodes]
-        return all(
-            status is not None
-            and status.raw["groups"]
-            and all(group["leader"] is not None and group["serving"] for group in status.raw["groups"])
-            for status in statuses
-        )
-
-    eventually(is_healthy, "every replica follows a leader")
 
 
 def start_cluster(make_cluster: MakeCluster, nodes: int, source: Path | None = None) -> Cluster:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.common.compilation.modules import MODULE_GROUPS, SIMULATOR_GROUPS, SOURCE_PATHS
-from tests.project.test_architecture import MODULES, Module, imports_of
+from tests.support.source_modules import MODULES, Module, imports_of
 
 COMPILED_MODULES = {module for modules in MODULE_GROUPS.values() for module in modules}
 SIMULATOR_MODULES = {module for modules in SIMULATOR_GROUPS.values() for module in modules}

@@ -25,8 +25,7 @@ from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.leader import Leader as ZabLeader
 from quorate.consensus.zab.messages import AckLeader
 from quorate.lab.simulation.runtime.violation import Violation
-from tests.unit.consensus.paxos import test_paxos_random_walk
-from tests.unit.consensus.zab import test_zab_random_walk
+from tests.support.consensus import paxos_walk, zab_walk
 
 STEPS = 2000
 SEEDS = 24
@@ -153,11 +152,11 @@ def first_failed_check(explore: Callable[[int, int, int], object]) -> str | None
 def test_injected_multi_paxos_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     patch, check = PAXOS_BUGS[name]
     monkeypatch.setattr(*patch)
-    assert first_failed_check(test_paxos_random_walk.run_walk) == check
+    assert first_failed_check(paxos_walk.run_walk) == check
 
 
 @pytest.mark.parametrize("name", ZAB_BUGS)
 def test_injected_zab_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     patch, check = ZAB_BUGS[name]
     monkeypatch.setattr(*patch)
-    assert first_failed_check(test_zab_random_walk.run_walk) == check
+    assert first_failed_check(zab_walk.run_walk) == check

@@ -21,6 +21,7 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import WatchManager
+from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.stream import WatchStream
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import make_authenticator
@@ -203,3 +204,8 @@ def watch_harness(**options: Any) -> Iterator[WatchHarness]:
         yield harness
     finally:
         harness.close()
+
+
+def contains(bounds: tuple[bytes, bytes], key: bytes) -> bool:
+    start, end = bounds
+    return key == start if end == SINGLE_KEY else start <= key and (end == NO_END or key < end)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
+from pathlib import Path
 
 import msgspec
 
@@ -12,14 +13,17 @@ from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.protocols import parse_stored_protocols, strip_quorum_sizes
+from quorate.node.replication.decode_check import load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.services.membership.commands import Add, AnyCommand, FormCluster, Member, VersionReached, encode
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.commands import create_session
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
+from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.zookeeper.store_helpers import Writer
@@ -142,3 +146,14 @@ def make_backup(
         with closing(file):
             chunks += encoder.snapshot(infos[group], file)
     return b"".join([*chunks, encoder.finish()])
+
+
+def read_files(directory: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def zookeeper_state(disk: PosixDisk) -> ZooKeeperStore:
+    store, snapshots = ZooKeeperStore(), SnapshotStore(disk)
+    (info,) = snapshots.list_snapshots(1)
+    load_snapshot(info.path, snapshots.open(info), store)
+    return store

@@ -9,6 +9,7 @@ import struct
 
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
+    PING_XID,
     REPLY_HEADER,
     REQUEST_HEADER,
     ConnectRequest,
@@ -162,3 +163,17 @@ async def sasl_response(raw: RawClient, user: str = "bob", password: str = "bob-
     proof = ":".join([hashlib.md5(a1).hexdigest(), *middle, hashlib.md5(a2).hexdigest()])
     fields["response"] = hashlib.md5(proof.encode()).hexdigest()
     return pack_buffer(",".join(f'{name}="{value}"' for name, value in fields.items()).encode())
+
+
+async def send_command(endpoint: str, command: bytes) -> str:
+    raw = await RawClient.dial(endpoint)
+    raw.send_bytes(command)
+    async with asyncio.timeout(5):
+        return (await raw.reader.read(-1)).decode()
+
+
+async def pass_time(raw: RawClient, seconds: float) -> None:
+    """Sleep for `seconds` while sending pings to keep the session alive."""
+    for _ in range(int(seconds)):
+        await asyncio.sleep(1)
+        await raw.call(PING_XID, Op.PING)

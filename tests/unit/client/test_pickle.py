@@ -15,7 +15,7 @@ import pytest
 
 import quorate
 from tests.support.client.recipe_helpers import TIMEOUT_S
-from tests.unit.client.test_certificate_rotation import create_authority, is_accepted
+from tests.support.net.certificates import create_authority, is_accepted
 
 
 def try_lock(client: quorate.Client) -> bool:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -15,35 +14,17 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
-from quorate.common.runtime.memory import MemoryBudget
-from quorate.common.runtime.scheduler import Scheduler
 from quorate.common.security.ca import CertificateAuthority
 from quorate.common.security.certificate_identity import CertificateIdentity
-from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, principal_of
-from quorate.net.server.input_scheduler import InputScheduler
+from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.net.tls.server import TlsAcceptor
 from tests.support.event_loops import LoopFactory, run
 from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.raw_grpc_clients import until
+from tests.support.net.tls_echo_server import HOST, EchoProtocol, ann_client_context, serving
 
-HOST = "127.0.0.1"
 TIMEOUT_S = 10
-
-
-class EchoProtocol(asyncio.Protocol):
-    """Echoes all data and records the principal of each connection."""
-
-    seen: list[Principal]
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self.transport = transport
-        self.seen.append(principal_of(transport))
-
-    def data_received(self, data: bytes) -> None:
-        self.transport.write(data)
 
 
 @pytest.fixture(scope="module")
@@ -63,27 +44,6 @@ def cert_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def credentials(cert_dir: Path, *, allows_plaintext: bool = False) -> TlsCredentials:
     context = server_context(cert_dir / "node-0.pem", cert_dir / "node-0.key", cert_dir / "ca.pem")
     return TlsCredentials(context, allows_plaintext=allows_plaintext)
-
-
-def ann_client_context(cert_dir: Path) -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=str(cert_dir / "ca.pem"))
-    context.load_cert_chain(cert_dir / "client-ann.pem", cert_dir / "client-ann.key")
-    return context
-
-
-@asynccontextmanager
-async def serving(server_credentials: TlsCredentials) -> AsyncIterator[tuple[int, list[Principal]]]:
-    """Run an echo server, and yield its port and the list of principals that have connected."""
-    seen: list[Principal] = []
-    protocol_class = type("EchoProtocol", (EchoProtocol,), {"seen": seen})
-    loop = asyncio.get_running_loop()
-    acceptor = TlsAcceptor(server_credentials, InputScheduler(Scheduler(), MemoryBudget()), protocol_class, 1.0)
-    server = await loop.create_server(acceptor.create_protocol, HOST, 0)
-    try:
-        yield server.sockets[0].getsockname()[1], seen
-    finally:
-        server.close()
-        acceptor.close()
 
 
 async def echo(port: int, tls: ssl.SSLContext | None, message: bytes = b"hello") -> bytes:

@@ -27,10 +27,8 @@ from quorate.node.disaster_recovery import (
     recover,
     restore_backup,
 )
-from quorate.node.replication.decode_check import load_snapshot
 from quorate.node.replication.messages import PayloadCodec
 from quorate.services.membership.store import ClusterStore
-from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.storage.backup import DataDirNotEmptyError
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.posix import PosixDisk
@@ -44,7 +42,9 @@ from tests.support.node.data_dirs import (
     SERVICE_LOG,
     make_backup,
     open_session,
+    read_files,
     write_data_dir,
+    zookeeper_state,
 )
 
 OPTIONS = RecoveryOptions("e" * 32, "f" * 32, revision_bump=0)
@@ -55,19 +55,8 @@ def disk(tmp_path: Path) -> PosixDisk:
     return PosixDisk(tmp_path / "data")
 
 
-def read_files(directory: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
-
-
 def recover_survivor(disk: PosixDisk, options: RecoveryOptions) -> RecoveryResult:
     return asyncio.run(recover(disk, inspect_data_dir(disk), options, "test"))
-
-
-def zookeeper_state(disk: PosixDisk) -> ZooKeeperStore:
-    store, snapshots = ZooKeeperStore(), SnapshotStore(disk)
-    (info,) = snapshots.list_snapshots(1)
-    load_snapshot(info.path, snapshots.open(info), store)
-    return store
 
 
 class RestartedNode:

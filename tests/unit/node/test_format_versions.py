@@ -12,7 +12,7 @@ from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.services.membership.commands import Add
 from tests.support.node.simulated_cluster import ZooKeeperCluster
-from tests.unit.node.replication.test_failover import make_client
+from tests.support.node.zookeeper_clients import make_client
 
 FORMATS = {
     "quorate.common.runtime.format_version.NEWEST": f"identity.json has format {NEWEST}",

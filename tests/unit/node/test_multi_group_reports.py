@@ -12,7 +12,7 @@ from quorate.node.config.config import TimingConfig
 from quorate.services.membership.commands import Remove, SetReplicas
 from quorate.services.membership.safety_check import assess_change
 from quorate.storage.snapshots import SnapshotStore
-from tests.unit.node.test_group_manager import Cluster
+from tests.support.node.multi_group_cluster import Cluster
 
 TIMEOUT_S = TimingConfig().election_timeout_ms / 1000
 

@@ -19,7 +19,7 @@ from tests.formats.service_samples import NOW_MS, SERVICES
 from tests.support.etcd.store_helpers import apply, put
 from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster
-from tests.unit.node.replication.test_failover import make_client
+from tests.support.node.zookeeper_clients import make_client
 
 S = TypeVar("S", bound=RestorableStore)
 

@@ -7,7 +7,7 @@ import pytest
 from quorate.lab.simulation.harness.cluster import CLIENT_PORT, node_host
 from quorate.services.membership.commands import Add
 from tests.support.node.simulated_cluster import ZooKeeperCluster
-from tests.unit.node.replication.test_failover import make_client
+from tests.support.node.zookeeper_clients import make_client
 
 
 class PopulatedCluster(ZooKeeperCluster):

@@ -25,8 +25,7 @@ from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
 from tests.formats.service_samples import SERVICES
-from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, payload
-from tests.unit.node.test_disaster_recovery import read_files
+from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, payload, read_files
 
 GROUPS = {"cluster": 0, **{name: spec.group_id for name, spec in registry.SERVICES.items()}}
 HEADER = msgspec.msgpack.encode(SnapshotHeader(0, b""))

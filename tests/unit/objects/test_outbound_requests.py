@@ -6,7 +6,6 @@ import asyncio
 import socket
 import threading
 import urllib.request
-from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -55,28 +54,6 @@ def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
 
 async def _post(request: OutboundRequest) -> int:
     return await real_environment().post(request)
-
-
-@pytest.fixture
-def receiver() -> Iterator[tuple[int, list[str | None]]]:
-    """Yield the port of a server, and the `authorization` header of each request that it has received."""
-    received: list[str | None] = []
-
-    class Receiver(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            received.append(self.headers["authorization"])
-            if self.path == "/echo":
-                self.wfile.write(f"{received[-1]}\r\n".encode())
-            else:
-                self.send_response(204)
-                self.end_headers()
-
-        def log_message(self, *arguments: object) -> None: ...
-
-    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        yield server.server_port, received
-        server.shutdown()
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import asyncio
 import collections
 import dataclasses
 import enum
-import itertools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
@@ -18,6 +17,7 @@ import quorate
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.errors import InvalidCommand, StateMachineFailed
 from quorate.statemachine.store import CommandFailure, MachineDefinition, StateMachineStore, run_query
+from tests.support.bank_state_machine import Account, Bank, Company
 from tests.support.sample_state_machine import SoldOut, Stock
 
 
@@ -299,48 +299,6 @@ def test_snapshot_fails_if_the_state_violates_its_declaration() -> None:
     store.machine.more = 1  # type: ignore[attr-defined]
     with pytest.raises(StateMachineFailed, match=r"Stock\.more is not declared, .* add `more: <its type>`"):
         store.snapshot()
-
-
-@dataclasses.dataclass
-class Account:
-    """A dataclass whose constructor has a side effect: it takes the next account number."""
-
-    owner: str
-    number: int = dataclasses.field(init=False)
-
-    def __post_init__(self) -> None:
-        self.number = next(NUMBERS)
-
-
-@dataclasses.dataclass
-class Company(Account):
-    seats: tuple[str, ...] = ()
-
-
-NUMBERS = itertools.count()
-
-
-class Bank(quorate.StateMachine):
-    """Holds values whose runtime types are subclasses of the declared types."""
-
-    accounts: dict[str, Account]
-    oldest: list[Account]
-    open: dict[str, int]
-    visits: dict[str, int]
-
-    def __init__(self) -> None:
-        self.accounts = {}
-        self.oldest = []
-        self.open = {}
-        self.visits = collections.defaultdict(int)
-
-    @quorate.command
-    def enter(self, account: Account, hour: int) -> int:
-        self.accounts[account.owner] = account
-        self.oldest = self.oldest or [account]
-        self.open[account.owner] = hour > 8
-        self.visits[account.owner] += 1
-        return account.number
 
 
 def test_snapshot_preserves_subclasses_and_shared_references() -> None:

@@ -23,10 +23,10 @@ from quorate.node.node import Node
 from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.services.api import ReadInfo, ReadOptions
 from quorate.statemachine.frontend import InProcessFrontend
+from tests.support.bank_state_machine import Account, Bank, Company
 from tests.support.fixtures.peer_addresses import Peers
 from tests.support.marks import thorough
 from tests.support.sample_state_machine import SoldOut, Stock
-from tests.unit.statemachine.test_class_definitions import Account, Bank, Company
 
 pytestmark = pytest.mark.processes  # these tests run in real time
 

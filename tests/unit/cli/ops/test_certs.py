@@ -7,24 +7,11 @@ import ssl
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 from cryptography import x509
 
-from quorate.cli.main import main
 from quorate.common.security.ca import identity_of, list_certificates, load_certificate
 from quorate.common.security.certificate_identity import CertificateIdentity
-
-
-def certs(cert_dir: Path, *arguments: str) -> str:
-    result = CliRunner().invoke(main, ["certs", *arguments, "--dir", str(cert_dir)])
-    assert result.exit_code == 0, result.output
-    return result.output
-
-
-def certs_error(cert_dir: Path, *arguments: str) -> str:
-    result = CliRunner().invoke(main, ["certs", *arguments, "--dir", str(cert_dir)])
-    assert result.exit_code == 1
-    return result.output
+from tests.support.cli.certs import certs, certs_error
 
 
 @pytest.fixture

@@ -15,8 +15,7 @@ from quorate.node.config.config import make_config
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.datadir.quarantine import quarantine
 from quorate.storage.disk.posix import PosixDisk
-from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, make_backup, write_data_dir
-from tests.unit.node.test_disaster_recovery import zookeeper_state
+from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, make_backup, write_data_dir, zookeeper_state
 
 
 def recover(*arguments: str | Path, stdin: str | None = None) -> Result:

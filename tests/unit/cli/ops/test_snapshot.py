@@ -22,8 +22,7 @@ from quorate.storage.backup import inspect
 from quorate.storage.datadir.metadata import Identity, UnfinishedRecoveryError
 from quorate.storage.disk.posix import PosixDisk
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
-from tests.support.node.data_dirs import CLUSTER_ID, make_backup, write_data_dir
-from tests.unit.node.test_disaster_recovery import read_files, zookeeper_state
+from tests.support.node.data_dirs import CLUSTER_ID, make_backup, read_files, write_data_dir, zookeeper_state
 
 
 def snapshot(*arguments: str | Path) -> Result:

@@ -24,7 +24,7 @@ from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environmen
 from tests.support.event_loops import LoopFactory, run
 from tests.support.fixtures.client_servers import etcd_35
 from tests.support.marks import thorough
-from tests.unit.net.grpc.test_tls import Certificates
+from tests.support.net.certificates import Certificates
 
 TIMEOUT_S = 30
 ETCD_VERSIONS = thorough("etcd-3.5", "etcd-3.4")

@@ -2,51 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import pytest
 
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.quorums import FlexibleQuorum, PhasedQuorum
-from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.consensus.common.state import QuorumFactory
-from quorate.consensus.paxos import PROTOCOL, flexible
-from tests.support.consensus.paxos_invariants import PaxosChecker
-from tests.support.consensus.random_walk import FAULT_PROFILES, RandomWalk, walk_until_covered
-from tests.support.consensus.sim_cluster import SimCluster
+from quorate.consensus.paxos import flexible
+from tests.support.consensus.paxos_walk import run_walk
+from tests.support.consensus.random_walk import FAULT_PROFILES, walk_until_covered
 from tests.support.marks import thorough
-
-
-@dataclass(frozen=True, slots=True)
-class WalkResult:
-    """A finished walk and its invariant checker."""
-
-    walk: RandomWalk
-    invariants: PaxosChecker
-
-    @property
-    def coverage(self) -> dict[str, int]:
-        return self.walk.coverage | {
-            "leadership transfers": self.invariants.protocol_invariants.counts["leadership transfers"]
-        }
-
-
-def run_walk(
-    nodes: int,
-    seed: int,
-    steps: int,
-    protocol: ConsensusProtocol = PROTOCOL,
-    quorum_of: QuorumFactory = Configuration.quorum,
-) -> WalkResult:
-    checkers: list[PaxosChecker] = []
-
-    def make_checker(cluster: SimCluster) -> PaxosChecker:
-        checkers.append(PaxosChecker(cluster, quorum_of))
-        return checkers[0]
-
-    walk = RandomWalk(protocol, nodes, seed, make_checker)
-    walk.run(steps)
-    return WalkResult(walk, checkers[0])
 
 
 @pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *thorough((3, 3), (5, 3))])

@@ -2,39 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import pytest
 
-from quorate.consensus.zab import PROTOCOL
-from tests.support.consensus.invariants import InvariantChecker
-from tests.support.consensus.random_walk import FAULT_PROFILES, RandomWalk, walk_until_covered
-from tests.support.consensus.zab_invariants import ZabChecker
+from tests.support.consensus.random_walk import FAULT_PROFILES, walk_until_covered
+from tests.support.consensus.zab_walk import run_walk
 from tests.support.marks import thorough
-
-
-@dataclass(frozen=True, slots=True)
-class WalkResult:
-    """A finished walk and its ZAB invariant checker."""
-
-    walk: RandomWalk
-    zab: ZabChecker
-
-    @property
-    def invariants(self) -> InvariantChecker:
-        return self.walk.invariants
-
-    @property
-    def coverage(self) -> dict[str, int]:
-        installed = self.invariants.group.counts.snapshots_installed
-        return self.walk.coverage | self.zab.protocol_invariants.counts | {"snapshots installed": installed}
-
-
-def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
-    walk = RandomWalk(PROTOCOL, nodes, seed)
-    zab = ZabChecker(walk.cluster, walk.invariants)
-    walk.run(steps)
-    return WalkResult(walk, zab)
 
 
 @pytest.mark.parametrize(("nodes", "seeds", "steps"), [(3, 1, 2500), *thorough((3, 3, 2500), (5, 2, 3500))])

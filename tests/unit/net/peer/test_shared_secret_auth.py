@@ -25,7 +25,7 @@ from quorate.net.peer.shared_secret_auth import (
     SharedSecret,
 )
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
-from tests.unit.net.peer.test_transport import HOSTS, PORT, PeerEndpoint, start, wait
+from tests.support.net.simulated_peers import HOSTS, PORT, PeerEndpoint, start, wait
 
 SECRET, WRONG_SECRET = b"s" * 32, b"t" * 32
 OUTSIDE_HOST = "10.0.0.9"

@@ -22,7 +22,7 @@ from quorate.net.peer.snapshot_transfer import SnapshotOffer, _send_chunks
 from quorate.net.tls.contexts import peer_client_context, server_context
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
-from tests.unit.net.peer.test_event_loops import HOST, PeerEndpoint, Work, free_ports, on_asyncio, on_uvloop
+from tests.support.net.socket_peers import HOST, PeerEndpoint, Work, free_ports, on_asyncio, on_uvloop
 
 on_real_loops = pytest.mark.parametrize("run", [on_asyncio, on_uvloop])
 

@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from random import Random
 
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, NoNode
 from tests.support.marks import thorough
-from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of, retry
-
-ALL_HOSTS = [endpoint_of(node) for node in range(3)]
+from tests.support.node.simulated_cluster import ZooKeeperCluster, retry
+from tests.support.node.zookeeper_clients import make_client
 
 
 @pytest.fixture(params=[1, *thorough(2, 3)])
@@ -26,11 +24,6 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[ZooKeeperCluster]:
     cluster.start_all()
     yield cluster
     cluster.close()
-
-
-def make_client(cluster: ZooKeeperCluster, *nodes: int) -> ZooKeeperClient:
-    hosts = [ALL_HOSTS[node] for node in nodes] or ALL_HOSTS
-    return ZooKeeperClient(hosts, Random(cluster.random.getrandbits(32)), timeout_ms=4_000)
 
 
 def test_write_through_one_node_is_readable_through_the_others(cluster: ZooKeeperCluster) -> None:

@@ -19,8 +19,8 @@ from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.memory import MemoryDisk
-from tests.unit.cli.ops.test_certs import certs, certs_error
-from tests.unit.net.test_tls import HOST, ann_client_context, serving
+from tests.support.cli.certs import certs, certs_error
+from tests.support.net.tls_echo_server import HOST, ann_client_context, serving
 
 
 @pytest.fixture

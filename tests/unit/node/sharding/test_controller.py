@@ -23,8 +23,8 @@ from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
 from tests.support.marks import thorough
-from tests.unit.node.sharding.test_hosted_router import RecordingRouter, ShardJournal
-from tests.unit.node.test_group_manager import Cluster
+from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
 T = TypeVar("T")
 SERVICE = ShardedService(SHARDED_SERVICE, ShardJournal, RecordingRouter)

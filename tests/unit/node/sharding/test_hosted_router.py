@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -19,68 +19,15 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import ShardMap
-from quorate.services.frontends import NoFrontend
 from quorate.services.membership.commands import AnyCommand, CreateGroup, DropGroup, FinishSlotMove, StartReshard
 from quorate.services.membership.store import ClusterStore
-from quorate.services.sharded import RouterHost, ShardedService
-from tests.unit.node.test_group_manager import Cluster, Journal
+from quorate.services.sharded import ShardedService
+from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
 PLACEMENTS: dict[int, tuple[int, ...]] = {0: (0, 1, 2), 1: (1, 2, 3), 2: (0, 1, 3)}
 """Node 4 holds no shard."""
-
-
-class ShardJournal(Journal):
-    def __init__(self, shard: int) -> None:
-        super().__init__()
-        self.shard = shard
-
-
-class Records:
-    """A state in which a lost, repeated or reordered record is visible."""
-
-    def __init__(self) -> None:
-        self.items: list[bytes] = []
-
-    def replay(self, record: bytes) -> None:
-        self.items.append(record)
-
-    def snapshot(self) -> Iterator[bytes]:
-        return iter([*self.items])
-
-
-class RecordingRouter(NoFrontend):
-    def __init__(self, host: RouterHost, config: FrontendConfig) -> None:
-        self.host = host
-        self.local_state = Records()
-        self.calls: list[str] = []
-        self.messages: list[tuple[int, bytes]] = []
-
-    def create_frontend(self, shard: int, store: ShardJournal, group: Group) -> NoFrontend:
-        assert store.shard == shard
-        return NoFrontend()
-
-    async def start(self) -> None:
-        self.calls.append("start")
-
-    async def open(self) -> None:
-        self.calls.append("open")
-
-    async def stop(self) -> None:
-        self.calls.append("stop")
-
-    def on_message(self, sender: int, message: bytes) -> None:
-        self.messages.append((sender, message))
-
-    def on_topology_change(self) -> None: ...
-
-    async def export_local_state(self, excluded: object, skipped: object) -> AsyncGenerator[bytes]:
-        for record in self.local_state.snapshot():
-            yield record
-
-    def stats(self) -> dict[str, int]:
-        return {"requests": 7}
 
 
 JOURNAL = ShardedService("journal", ShardJournal, RecordingRouter)

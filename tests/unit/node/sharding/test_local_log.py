@@ -16,8 +16,8 @@ from quorate.services.api import FrontendConfig
 from quorate.services.membership.commands import Add, CreateGroup, DropGroup
 from quorate.services.sharded import RouterHost, ShardedService
 from quorate.storage.snapshots import SnapshotStore
-from tests.unit.node.sharding.test_hosted_router import RecordingRouter, ShardJournal
-from tests.unit.node.test_group_manager import Cluster
+from tests.support.node.multi_group_cluster import Cluster
+from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
 T = TypeVar("T")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any
 
 import pytest
 
@@ -15,24 +14,10 @@ from quorate.services.consul.acl.rules import RulesError, RulesParser, rules_fro
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import acl_rows
 from quorate.services.consul.store.acl_rows import Rule
+from tests.support.consul.acl_helpers import ENFORCED, ROOT, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
 
-ROOT_SECRET = "11111111-2222-3333-4444-555555555555"
-ROOT = {"x-consul-token": ROOT_SECRET}
-ENFORCED = ConsulConfig(acl_enabled=True, acl_management_token=ROOT_SECRET)
 WRITE_KEYS = {"key_prefix": {"": {"policy": "write"}}}
-
-
-def secured_cluster(node_count: int = 3) -> Cluster:
-    cluster = Cluster(settings=ENFORCED, node_count=node_count)
-    cluster.sleep(2)
-    return cluster
-
-
-def create_token(cluster: Cluster, rules: object, **fields: Any) -> Any:
-    body = {"Name": f"policy-{cluster.store(0).index}", "Rules": json.dumps(rules)}
-    policy = cluster.put("/v1/acl/policy", body, headers=ROOT).json
-    return cluster.put("/v1/acl/token", {"Policies": [{"ID": policy["ID"]}], **fields}, headers=ROOT).json
 
 
 def test_most_specific_rule_decides_and_deny_wins_a_tie() -> None:

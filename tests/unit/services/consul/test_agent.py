@@ -12,30 +12,14 @@ from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.agent.probes import Outcome
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog import AddService
+from tests.support.consul.health_checks import SECOND_NS, get_check, register
 from tests.support.consul_cluster import Cluster
-
-SECOND_NS = 10**9
-
-
-def get_check(cluster: Cluster, agent: str, check_id: str = "c") -> rows.Check:
-    check = rows.get_check(cluster.store(cluster.leader).table, agent, check_id)
-    assert check is not None
-    return check
 
 
 def start_cluster(**settings: Any) -> Cluster:
     cluster = Cluster(settings=ConsulConfig(**settings))
     cluster.sleep(1)
     return cluster
-
-
-def register(cluster: Cluster, node: int, **definition: Any) -> str:
-    backend = cluster.frontend(node).backend
-    name = backend.node_name
-    check = rows.Check(name, "c", service_id="web", definition=rows.CheckDefinition(**definition), is_managed=True)
-    cluster.run(node, backend.submit(AddService(rows.Service(name, "web", "web", is_managed=True), (check,))))
-    return name
 
 
 def heartbeat(cluster: Cluster, node: int, agent: str, output: str = "") -> None:

@@ -14,8 +14,8 @@ from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1.messages import Request, Response
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.routes import ROUTES
+from tests.support.consul.acl_helpers import ROOT, ROOT_SECRET, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
-from tests.unit.services.consul.test_acl import ROOT, ROOT_SECRET, create_token, secured_cluster
 
 ID = "99999999-2222-3333-4444-555555555555"
 SERVICE = {"Name": "classified", "Check": {"CheckID": "classified", "TTL": "1h", "Status": "passing"}}

@@ -14,9 +14,9 @@ from quorate.services.consul.agent.probes import Outcome
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.store import catalog, restore
 from quorate.services.consul.store import catalog_rows as rows
+from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
+from tests.support.consul.health_checks import SECOND_NS, get_check, register
 from tests.support.consul_cluster import Cluster
-from tests.unit.services.consul.test_acl import ROOT, create_token, secured_cluster
-from tests.unit.services.consul.test_agent import SECOND_NS, get_check, register
 
 
 def one_node() -> Cluster:

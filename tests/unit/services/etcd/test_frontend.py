@@ -19,7 +19,7 @@ from quorate.services.etcd.common.response_header import etcd_cluster_id, etcd_m
 from quorate.services.etcd.frontend import COMPACTION_BATCH_SIZE
 from tests.support.etcd.frontend_cluster import CLUSTER_ID, ClusterHarness, running_frontends
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested_deeply, put, read
-from tests.unit.net.grpc.test_tls import Certificates
+from tests.support.net.certificates import Certificates
 
 PUT, RANGE, TXN = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 DELETE, COMPACT = "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Compact"

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import quorate
-from tests.unit.services.objects.test_http import Jar
+from tests.support.objects.http_api import Jar
 
 SHOP = "https://shop.example"
 ALLOW_ORIGIN = "access-control-allow-origin"

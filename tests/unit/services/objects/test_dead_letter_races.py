@@ -13,8 +13,8 @@ from quorate.services.objects.routing.messages import SubmitCommand
 from quorate.services.objects.routing.shard_client import RequestLost
 from quorate.services.objects.store.commands import Commit, Task
 from quorate.services.objects.tasks import task_scheduler
+from tests.support.objects.tasks import ORIGIN, change, list_tasks
 from tests.support.objects_cluster import APPLES, Cluster
-from tests.unit.services.objects.test_dead_letters import ORIGIN, change, list_tasks
 
 WEBHOOK = TaskSpec(0, "https://example.com/hook", b"{}")
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 import msgspec
 import pytest
 
 from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
-from quorate.objects.protocol.messages import Catalogue, Problem, TaskSpec
-from quorate.objects.protocol.task_info import TaskInfo, TaskPage, redact_url
+from quorate.objects.protocol.messages import Catalogue, TaskSpec
+from quorate.objects.protocol.task_info import redact_url
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import (
     CancelTask,
@@ -19,16 +17,14 @@ from quorate.services.objects.store.commands import (
     RetryTask,
     Task,
     TaskFailure,
-    object_key,
 )
 from quorate.services.objects.store.store import Aborted, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import place_tasks
 from quorate.services.objects.tasks import task_manager, task_scheduler
 from quorate.services.objects.tasks.task_manager import TaskAccess
+from tests.support.objects.tasks import ORIGIN, ThreeShards, change, list_tasks
 from tests.support.objects_cluster import APPLES, Cluster
-from tests.unit.services.objects.test_task_delivery import ThreeShards
 
-ORIGIN = object_key(APPLES)
 TASK_ID = "5-00000001.0"
 TIMER = Task(TaskSpec(9, "/cell/apples/add", b"{}", name="timer", is_timer=True), ORIGIN)
 
@@ -100,16 +96,6 @@ def test_access_follows_the_classes_of_both_ends(origin: str, url: str, may_see:
     access = TaskAccess(Catalogue("", ("open", "secret", "durable"), (), b"", disabled))
     task = Task(TaskSpec(0, url, b""), f"{origin}\0a".encode() if origin else b"")
     assert (access.may_see(task), access.may_change(task)) == (may_see, may_change)
-
-
-def list_tasks(cluster: Cluster, **query: str) -> list[TaskInfo]:
-    page = cluster.run(0, cluster.frontend(0).list_tasks(query, 5))
-    assert isinstance(page, TaskPage), page
-    return page.tasks + ([] if page.next is None else list_tasks(cluster, **{**query, "after": page.next}))
-
-
-def change(cluster: Cluster, action: Literal["retry", "cancel"], task: TaskInfo) -> Problem | None:
-    return cluster.run(0, cluster.frontend(0).change_task(action, task.id, 5))
 
 
 def cluster_with(*specs: TaskSpec) -> Cluster:

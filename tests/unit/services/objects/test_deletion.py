@@ -12,7 +12,7 @@ from quorate.objects.protocol.messages import TaskSpec
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import Commit, Sweep, Task
 from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
-from tests.unit.services.objects.test_store import APPLES, NOW_MS, PEARS, apply, new_store, restore_store
+from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, new_store, restore_store
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
 TIMER = Task(TaskSpec(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)

@@ -15,8 +15,8 @@ from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.commands import object_key
 from quorate.storage.datadir.metadata import Identity
+from tests.support.objects.idempotency import UUID, error_of, sleep
 from tests.support.objects_cluster import APPLES, Cell, Cluster, move
-from tests.unit.services.objects.test_idempotency import UUID, error_of, sleep
 
 
 class Pair(quorate.Object):

@@ -8,7 +8,7 @@ import pytest
 
 import quorate
 from tests.support.e2e.cluster import eventually
-from tests.unit.services.objects.test_http import RawHttpClient
+from tests.support.objects.http_api import RawHttpClient
 
 
 class Bill(quorate.Object):

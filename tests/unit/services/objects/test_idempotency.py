@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import warnings
 from collections.abc import Iterator
@@ -13,15 +12,13 @@ import pytest
 
 from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.services.objects.config import ObjectsConfig
-from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.store.commands import Commit, Sweep, make_result_key
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, ObjectsStore
 from quorate.services.objects.store.task_index import task_key
+from tests.support.objects import store_helpers
+from tests.support.objects.idempotency import UUID, error_of, sleep
+from tests.support.objects.store_helpers import NOW_MS, apply, new_store, restore_store, result_key
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
-from tests.unit.services.objects import test_store
-from tests.unit.services.objects.test_store import NOW_MS, apply, new_store, restore_store, result_key
-
-UUID = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 
 
 @pytest.fixture
@@ -32,14 +29,6 @@ def cluster() -> Iterator[Cluster]:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
         gc.collect()
-
-
-def sleep(cluster: Cluster, seconds: float) -> None:
-    cluster.run(0, asyncio.sleep(seconds))
-
-
-def error_of(result: RequestResult) -> str | None:
-    return None if result.problem is None else result.problem.name
 
 
 @pytest.mark.parametrize("key", [UUID, "7", "1766348326-unixseconds", task_key(NOW_MS, 1, 0).decode()])
@@ -113,8 +102,8 @@ def test_no_request_runs_twice_however_the_clock_jumps(seed: int) -> None:
 
 def test_snapshot_of_format_1_loads() -> None:
     head = (1, 1, 7, NOW_MS, NOW_MS - RESULT_RETENTION_MS, (1, 0, 0))
-    store = restore_store([*map(msgspec.msgpack.encode, [head, (2, [(test_store.APPLES, 7, b"state")], 0)])])
-    assert (store.objects.get(test_store.APPLES), store.log_time_ms) == ((7, b"state"), NOW_MS)
+    store = restore_store([*map(msgspec.msgpack.encode, [head, (2, [(store_helpers.APPLES, 7, b"state")], 0)])])
+    assert (store.objects.get(store_helpers.APPLES), store.log_time_ms) == ((7, b"state"), NOW_MS)
     apply(store, Sweep(0, NOW_MS - MAX_CLOCK_SKEW_MS))
     assert not store.is_in_window(result_key(NOW_MS - MAX_CLOCK_SKEW_MS)), (
         "the old format does not record which results were deleted"

@@ -7,37 +7,18 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.common.runtime.format_version import NEWEST
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.store import store as store_module
-from quorate.services.objects.store.commands import Command, Commit, Postpone, Task, make_result_key, object_key
+from quorate.services.objects.store.commands import Commit, Postpone, Task, object_key
 from quorate.services.objects.store.store import (
     MAX_CLOCK_SKEW_MS,
     RESULT_RETENTION_MS,
     Aborted,
     AbortReason,
-    ApplyResult,
     ObjectsStore,
 )
 from quorate.services.objects.store.task_index import TaskIndex
-
-NOW_MS = 1_800_000_000_000
-APPLES = object_key(ObjectName("stock", "apples"))
-PEARS = object_key(ObjectName("stock", "pears"))
-
-
-def new_store() -> ObjectsStore:
-    store = ObjectsStore()
-    store.cluster_format = NEWEST
-    return store
-
-
-def apply(store: ObjectsStore, *commands: Command, at_ms: int = NOW_MS) -> list[ApplyResult]:
-    return store.apply([msgspec.msgpack.encode(command) for command in commands], at_ms)
-
-
-def result_key(issued_ms: int = NOW_MS, number: int = 0) -> bytes:
-    return make_result_key(f"{issued_ms}-request{number:05}")
+from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, new_store, restore_store, result_key
 
 
 def state_of(store: ObjectsStore) -> list[object]:
@@ -45,15 +26,6 @@ def state_of(store: ObjectsStore) -> list[object]:
     tables = (store.objects, store.results, store.tasks)
     rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in tables]
     return [store.revision, store.time_ms, store.horizon_ms, rows, store.due_tasks(NOW_MS * 2, 10_000)]
-
-
-def restore_store(chunks: list[bytes]) -> ObjectsStore:
-    replica = new_store()
-    loader = replica.restore()
-    for chunk in chunks:
-        loader.feed(chunk)
-    loader.finish()
-    return replica
 
 
 def test_commit_applies_only_if_its_read_set_is_unchanged() -> None:

@@ -31,7 +31,7 @@ from quorate.services.objects.store.commands import (
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import marker_of, place_tasks, task_slot
-from tests.unit.services.objects.test_store import NOW_MS, apply, new_store, restore_store, result_key
+from tests.support.objects.store_helpers import NOW_MS, apply, new_store, restore_store, result_key
 
 SHARDS = 3
 

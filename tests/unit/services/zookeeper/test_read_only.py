@@ -15,8 +15,7 @@ from quorate.services.membership.commands import Add
 from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import RawClient, data_of
-from tests.unit.services.zookeeper.admin.test_four_letter import send_command
+from tests.support.zookeeper.raw_client import RawClient, data_of, send_command
 
 NEW_SESSION = ConnectRequest(0, 4_000, 0, bytes(16), read_only=True)
 

@@ -20,8 +20,8 @@ from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.common.config import EtcdConfig
 from tests.support.etcd.auth_client import ALL_KEYS, READ, READWRITE, WRITE, AuthClient, response_or_error
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
-from tests.unit.services.etcd.lease.test_leases import KeepAliveStream, leader_isolated, wait_some_ticks
-from tests.unit.services.etcd.watch.test_grpc_watch import WatchCall
+from tests.support.etcd.lease_helpers import KeepAliveStream, leader_isolated, wait_some_ticks
+from tests.support.etcd.watch_call import WatchCall
 
 OPTIONS = EtcdConfig(bcrypt_cost=4)
 PREFIX_A = (b"a/", b"a0")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
 
 import pytest
 from hypothesis import given
@@ -16,19 +15,7 @@ from quorate.services.etcd.backup.bbolt.reader import (
     open_database,
     read_bucket,
 )
-from quorate.services.etcd.backup.bbolt.writer import Bucket, DatabaseWriter
-
-Content = Mapping[bytes, Mapping[bytes, bytes]]
-
-
-def write_database(content: Content) -> bytes:
-    buckets = [Bucket(name, sorted(entries.items()).copy) for name, entries in sorted(content.items())]
-    writer = DatabaseWriter(buckets)
-    for _ in writer.measure():
-        pass
-    data = b"".join(writer.write())
-    assert len(data) == writer.size_bytes
-    return data
+from tests.support.etcd.bbolt_files import Content, make_entries, write_database
 
 
 def read_database(data: bytes, names: Content) -> dict[bytes, dict[bytes, bytes]]:
@@ -43,10 +30,6 @@ buckets = st.dictionaries(names_strategy, st.binary(max_size=3 * PAGE_BYTES), ma
 @given(st.dictionaries(names_strategy, buckets, min_size=1, max_size=4))
 def test_database_round_trips(content: Content) -> None:
     assert read_database(write_database(content), content) == content
-
-
-def make_entries(count: int, key_bytes: int = 17) -> dict[bytes, bytes]:
-    return {number.to_bytes(key_bytes): b"v" * (number % 300) for number in range(count)}
 
 
 def test_multi_level_trees_round_trip() -> None:

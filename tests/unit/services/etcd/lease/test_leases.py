@@ -6,10 +6,7 @@ instead of asserting when they happen.
 
 from __future__ import annotations
 
-import queue
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from functools import partial
 
 import grpc
@@ -19,8 +16,7 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.lease import keepalive
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
-
-LEASE = "/etcdserverpb.Lease/"
+from tests.support.etcd.lease_helpers import LEASE, KeepAliveStream, leader_isolated, wait_some_ticks
 
 
 def grant(frontends: ClusterHarness, ttl_s: int, lease: int = 0, node: int = 0) -> pb.LeaseGrantResponse:
@@ -51,72 +47,6 @@ def keys(frontends: ClusterHarness, node: int = 0) -> list[bytes]:
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
     response = frontends.call("/etcdserverpb.KV/Range", request, pb.RangeResponse, node)
     return [kv.key for kv in response.kvs]
-
-
-class KeepAliveStream:
-    """A LeaseKeepAlive call whose responses are collected by a background thread."""
-
-    def __init__(self, frontends: ClusterHarness, node: int = 0, **metadata: str) -> None:
-        self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._responses: queue.SimpleQueue[tuple[int, int] | grpc.RpcError | None] = queue.SimpleQueue()
-        open_call: grpc.StreamStreamMultiCallable[bytes, pb.LeaseKeepAliveResponse] = frontends.channel(
-            node
-        ).stream_stream(f"{LEASE}LeaseKeepAlive", response_deserializer=pb.LeaseKeepAliveResponse.FromString)
-        self._call = open_call(iter(self._requests.get, None), metadata=tuple(metadata.items()))
-        threading.Thread(target=self._listen, daemon=True).start()
-
-    def _listen(self) -> None:
-        try:
-            for response in self._call:
-                self._responses.put((response.ID, response.TTL))
-            self._responses.put(None)
-        except grpc.RpcError as error:
-            self._responses.put(error)
-
-    def send(self, *lease_ids: int) -> None:
-        for lease in lease_ids:
-            self._requests.put(pb.LeaseKeepAliveRequest(ID=lease).SerializeToString())
-
-    def send_raw(self, message: bytes) -> None:
-        self._requests.put(message)
-
-    def half_close(self) -> None:
-        self._requests.put(None)
-
-    def next_response(self) -> tuple[int, int] | None:
-        """Return the next (lease ID, TTL), or `None` if the call ended normally.
-
-        Raises:
-            grpc.RpcError: The call ended with an error.
-        """
-        response = self._responses.get(timeout=20)
-        if isinstance(response, grpc.RpcError):
-            raise response
-        return response
-
-    def next_responses(self, count: int) -> list[tuple[int, int] | None]:
-        return [self.next_response() for _ in range(count)]
-
-    def has_no_response(self) -> bool:
-        return self._responses.empty()
-
-    def close(self) -> None:
-        self._call.cancel()
-
-
-def wait_some_ticks(frontends: ClusterHarness) -> None:
-    start_ms = frontends.run_on_loop(lambda: frontends.cluster.nodes[1].group.now_ms())
-    frontends.wait_for(lambda cluster: cluster.nodes[1].group.now_ms() > start_ms + 200, "a few ticks have passed")
-
-
-@contextmanager
-def leader_isolated(frontends: ClusterHarness) -> Iterator[None]:
-    """Isolate the leader within the block, so that followers receive no confirmations."""
-    frontends.run_on_loop(frontends.cluster.isolated_nodes.add, 0)
-    try:
-        yield
-    finally:
-        frontends.run_on_loop(frontends.cluster.isolated_nodes.clear)
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY, RangeIndex, prefix_end
+from tests.support.etcd.watch_harness import contains
 
 KEYS = st.text("ab\xff", min_size=1, max_size=4).map(lambda text: text.encode("latin-1"))
 ENDS = st.one_of(st.just(SINGLE_KEY), st.just(NO_END), KEYS)
@@ -18,11 +19,6 @@ RANGES = st.one_of(
     KEYS.map(lambda key: (key, prefix_end(key))),
     st.just((b"\0", NO_END)),
 )
-
-
-def contains(bounds: tuple[bytes, bytes], key: bytes) -> bool:
-    start, end = bounds
-    return key == start if end == SINGLE_KEY else start <= key and (end == NO_END or key < end)
 
 
 @given(st.lists(RANGES, max_size=30), st.lists(st.integers(0, 29), max_size=30), st.lists(KEYS, min_size=1))

@@ -15,9 +15,8 @@ from hypothesis import strategies as st
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.watch import bulk_fanout, event_batch, manager, sender, watcher_group
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
-from tests.support.etcd.watch_harness import WatchClient, WatchHarness, compact, delete, put, puts_in_one_txn
+from tests.support.etcd.watch_harness import WatchClient, WatchHarness, compact, contains, delete, put, puts_in_one_txn
 from tests.support.etcd.watch_harness import watch_harness as open_harness
-from tests.unit.services.etcd.watch.test_range_index import contains
 
 KEYS = st.sampled_from([b"a", b"b", b"ba", b"c"])
 RANGES = st.sampled_from(

@@ -16,16 +16,8 @@ from quorate.services.objects.resharding import slot_index
 from quorate.services.objects.resharding.mover import SlotMover
 from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prepare, object_key
 from quorate.services.objects.transactions.resolution import Resolver
+from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
 from tests.support.objects_cluster import Cluster, sharded_cluster
-from tests.unit.services.objects.resharding.test_mover import (
-    CELLS,
-    MOVING,
-    STAYING,
-    counts,
-    new_cluster,
-    stores,
-    submit,
-)
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,6 @@ from quorate.services.common.shard_map import MoveObstacle
 from quorate.services.objects.resharding import slot_index
 from quorate.services.objects.store.commands import (
     Attempt,
-    Command,
     Commit,
     Postpone,
     Prepare,
@@ -28,13 +27,8 @@ from quorate.services.objects.store.commands import (
     object_key,
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot
-from quorate.services.objects.store.store import ObjectsStore
+from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
 from tests.support.objects_cluster import Cluster, sharded_cluster
-
-CELLS = [ObjectName("cell", f"{number:02}") for number in range(24)]
-MOVING = [cell for cell in CELLS if key_slot(cell.key) >= SLOT_COUNT // 2]
-"""The cells that move to the second shard."""
-STAYING = [cell for cell in CELLS if cell not in MOVING]
 
 
 @pytest.fixture
@@ -43,29 +37,8 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "BATCH_BYTES", 4_000)
 
 
-def new_cluster(node_count: int = 3, seed: int = 0) -> Cluster:
-    cluster = Cluster(seed, node_count=node_count)
-    cluster.sleep(1.5)
-    return cluster
-
-
-def stores(cluster: Cluster) -> list[ObjectsStore]:
-    shards = next(iter(cluster.routers().values())).locator.map.groups
-    return [cluster.shard(cluster.leader_of(shard), shard).store for shard in shards]
-
-
 def source_stat(cluster: Cluster, name: str) -> int:
     return max(replica.stats()[name] for replica in cluster.replicas(0).values())
-
-
-def submit(cluster: Cluster, command: Command, shard: int = 0) -> None:
-    node = cluster.leader_of(shard)
-    cluster.run(node, cluster.shard(node, shard).submit(msgspec.msgpack.encode(command)))
-
-
-def counts(cluster: Cluster, cells: list[ObjectName]) -> list[int]:
-    node = min(cluster.routers())
-    return [int(cluster.run(node, cluster.frontend(node).call(cell, "count", b"{}")).value) for cell in cells]
 
 
 def test_empty_cluster_moves_each_range_in_one_batch() -> None:

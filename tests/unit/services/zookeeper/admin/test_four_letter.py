@@ -13,14 +13,7 @@ from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS, ZooKeeperConfig
 from tests.support.zookeeper import frontend_cluster
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import RawClient
-
-
-async def send_command(endpoint: str, command: bytes) -> str:
-    raw = await RawClient.dial(endpoint)
-    raw.send_bytes(command)
-    async with asyncio.timeout(5):
-        return (await raw.reader.read(-1)).decode()
+from tests.support.zookeeper.raw_client import RawClient, send_command
 
 
 @pytest.mark.parametrize("ending", [b"", b"\n", b"\r\n"])

@@ -10,7 +10,6 @@ import pytest
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader
 from quorate.net.wire.zookeeper.protocol import (
-    PING_XID,
     Create,
     Delete,
     EventType,
@@ -23,7 +22,7 @@ from quorate.services.zookeeper.server.container_reaper import SCAN_BATCH_SIZE, 
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.tree import CONTAINER
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import RawClient
+from tests.support.zookeeper.raw_client import RawClient, pass_time
 from tests.support.zookeeper.store_helpers import Writer
 
 SCAN_INTERVAL_S = SCAN_INTERVAL_MS / 1000
@@ -100,13 +99,6 @@ def run(work: Callable[[Cluster, RawClient], Coroutine[None, None, None]]) -> No
             await work(cluster, raw)
 
     on_simulated_loop(main)
-
-
-async def pass_time(raw: RawClient, seconds: float) -> None:
-    """Sleep for `seconds` while sending pings to keep the session alive."""
-    for _ in range(int(seconds)):
-        await asyncio.sleep(1)
-        await raw.call(PING_XID, Op.PING)
 
 
 async def wait_until_proposed(cluster: Cluster, raw: RawClient, commands: int) -> None:

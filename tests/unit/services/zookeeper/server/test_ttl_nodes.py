@@ -22,9 +22,8 @@ from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, SEQUENTIAL_TTL, TTL
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import RawClient
+from tests.support.zookeeper.raw_client import RawClient, pass_time
 from tests.support.zookeeper.store_helpers import Writer
-from tests.unit.services.zookeeper.server.test_containers import pass_time
 
 TTL_MS = 100_000
 

@@ -1,0 +1,70 @@
+"""A sample class and a raw client for tests of the HTTP API on a simulated cluster."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from typing import Any
+from urllib.parse import urlsplit
+
+import quorate
+from quorate.objects.model.reflection import MAX_STATE_BYTES
+
+
+class Empty(quorate.ObjectError):
+    """The jar has too few cookies."""
+
+    def __init__(self, key: str, wanted: int) -> None:
+        super().__init__(key, wanted)
+        self.wanted = wanted
+
+
+class Jar(quorate.Object):
+    """Holds cookies."""
+
+    cookies: int = 0
+
+    def put(self, count: int) -> int:
+        self.cookies += count
+        return self.cookies
+
+    def take(self, count: int = 1) -> Jar:
+        if self.cookies < count:
+            raise Empty(self.key, count)
+        self.cookies -= count
+        return self
+
+    def smash(self) -> None:
+        self.cookies = 0
+        raise RuntimeError("in a thousand pieces")
+
+    def swell(self) -> None:
+        self.cookies = 1 << (MAX_STATE_BYTES * 8)
+
+    def fill(self) -> None:
+        self.note = "x"
+
+    def put_later(self, count: int) -> None:
+        self.later(0.01).call(Jar.put, self.key, count)
+
+    def notify(self, url: str) -> None:
+        self.later().post(url, {"jar": self.key})
+
+
+class RawHttpClient:
+    """Sends plain HTTP requests over one connection, as curl would."""
+
+    def __init__(self, url: str) -> None:
+        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=30)
+
+    def request(
+        self, method: str, path: str, body: str | None = None, **headers: str
+    ) -> tuple[int, Any, dict[str, str]]:
+        request_headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        if body is not None:
+            request_headers.setdefault("content-type", "application/json")
+        self._connection.request(method, path, body, request_headers)
+        response = self._connection.getresponse()
+        data = response.read()
+        is_json = "json" in (response.getheader("content-type") or "")
+        return response.status, json.loads(data) if is_json else data.decode(), dict(response.getheaders())

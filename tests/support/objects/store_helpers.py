@@ -1,0 +1,37 @@
+"""Helpers for applying commands directly to an objects store."""
+
+from __future__ import annotations
+
+import msgspec
+
+from quorate.common.runtime.format_version import NEWEST
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.objects.store.commands import Command, make_result_key, object_key
+from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+
+NOW_MS = 1_800_000_000_000
+APPLES = object_key(ObjectName("stock", "apples"))
+PEARS = object_key(ObjectName("stock", "pears"))
+
+
+def new_store() -> ObjectsStore:
+    store = ObjectsStore()
+    store.cluster_format = NEWEST
+    return store
+
+
+def apply(store: ObjectsStore, *commands: Command, at_ms: int = NOW_MS) -> list[ApplyResult]:
+    return store.apply([msgspec.msgpack.encode(command) for command in commands], at_ms)
+
+
+def result_key(issued_ms: int = NOW_MS, number: int = 0) -> bytes:
+    return make_result_key(f"{issued_ms}-request{number:05}")
+
+
+def restore_store(chunks: list[bytes]) -> ObjectsStore:
+    replica = new_store()
+    loader = replica.restore()
+    for chunk in chunks:
+        loader.feed(chunk)
+    loader.finish()
+    return replica
