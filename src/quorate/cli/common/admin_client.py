@@ -21,7 +21,6 @@ import msgspec
 from quorate.cli.common.credentials import Credentials
 from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection
-from quorate.node.admin.legacy_status import from_legacy
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
 from quorate.objects.protocol.task_info import TaskPage
@@ -592,7 +591,7 @@ ANONYMOUS = Credentials()
 
 def _decode(body: bytes, response_type: type[_T]) -> _T:
     try:
-        return msgspec.convert(from_legacy(msgspec.json.decode(body)), response_type)
+        return msgspec.json.decode(body, type=response_type)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise AdminRequestError(f"the response is not from a Quorate admin listener ({error})") from error
 

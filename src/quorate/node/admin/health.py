@@ -16,8 +16,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
-
 MAX_LAG_ENTRIES: Final = 10_000
 """A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""
 CLUSTER_SERVICE: Final = "cluster"
@@ -45,8 +43,6 @@ def readyz_eventual(status: Mapping[str, Any]) -> CheckResult:
     routers = [router for router in status.get("routers", ()) if "eventual_objects" in router["frontend"]]
     if not routers:
         reasons.append("this node has loaded no eventually consistent classes")
-    elif status["format"] < EVENTUAL_FORMAT:
-        reasons.append(f"the cluster has not adopted format {EVENTUAL_FORMAT} yet")
     for router in routers:
         if not router["serving"] or not router["frontend"]["code_hash"]:
             reasons.append(f"{router['service']}: {_closed_reason(router['frontend'])}")

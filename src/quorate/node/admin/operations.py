@@ -29,7 +29,6 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from quorate._version import __version__
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.net.http1.messages import BadRequestError, Response, StreamingResponse, json_response
 from quorate.net.peer.handshake import LocalIdentity, cluster_protocol
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
@@ -314,9 +313,8 @@ class AdminOperations:
         try:
             if not self._needs_cut():
                 snapshots = await self._snapshot_local_groups(None)
-                if self._node.local_identity().format >= SHARDING_FORMAT:
-                    # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
-                    await _catch_up(self._node.groups()[-1])
+                # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
+                await _catch_up(self._node.groups()[-1])
                 if not self._needs_cut():
                     export = await self._prepare_export()
                     return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None, export))
@@ -359,8 +357,7 @@ class AdminOperations:
 
     def _needs_cut(self) -> bool:
         """Return whether the cluster has shards, or other groups that do not run on all members."""
-        node = self._node
-        return node.local_identity().format >= SHARDING_FORMAT and bool(node.members.directory.replica_sets())
+        return bool(self._node.members.directory.replica_sets())
 
     async def _snapshot_local_groups(self, cut: Cut | None) -> list[SnapshotInfo]:
         """Return current snapshots of the groups that are not part of `cut`. Raises `SnapshotError`."""

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.runtime.format_version import DIRECTORY_FORMAT
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.peer.transport import PeerTransport
@@ -32,7 +31,7 @@ from quorate.node.group_manager import GroupManager
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
 from quorate.services.membership.commands import CreateGroup, DropGroup
-from quorate.services.membership.directory import GroupRecord
+from quorate.services.membership.directory import NOT_SEEDED, GroupRecord
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
@@ -159,17 +158,13 @@ class ServiceOperations:
             if loop.time() >= deadline_s:
                 raise _RejectedError("the cluster group has no leader with a quorum")
             await asyncio.sleep(0.05)
-        while any(map(self._format_obstacle, node.members.members)) and loop.time() < deadline_s:  # noqa: ASYNC110
+        while not all(map(self._is_connected, node.members.members)) and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        # The directory appears shortly after the cluster has formed, or after its last member was upgraded.
+        # The directory appears shortly after the cluster has formed.
         deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
         while not node.members.directory.version:
-            obstacles = [obstacle for member in node.members.members if (obstacle := self._format_obstacle(member))]
-            if obstacles or loop.time() >= deadline_s:
-                raise _RejectedError(
-                    f"services cannot be changed until the cluster has adopted format {DIRECTORY_FORMAT}: "
-                    + ("; ".join(obstacles) or "try again in a moment")
-                )
+            if loop.time() >= deadline_s:
+                raise _RejectedError(NOT_SEEDED)
             await asyncio.sleep(0.05)
 
     async def _wait_for_format(self, name: str) -> None:
@@ -185,13 +180,14 @@ class ServiceOperations:
                 )
             await asyncio.sleep(0.05)
 
-    def _format_obstacle(self, member: NodeId, needed: int = DIRECTORY_FORMAT) -> str | None:
-        if member == self._node.config.node:
-            return None
+    def _is_connected(self, member: NodeId) -> bool:
         link = self._links.links.get(member)
-        if link is None or not link.is_connected:
+        return member == self._node.config.node or (link is not None and link.is_connected)
+
+    def _format_obstacle(self, member: NodeId, needed: int) -> str | None:
+        if not self._is_connected(member):
             return f"node {member} is not connected"
-        if link.peer_formats[1] < needed:
+        if member != self._node.config.node and self._links.links[member].peer_formats[1] < needed:
             return f"node {member} runs a release that is too old, so upgrade it first"
         return None
 
@@ -201,7 +197,7 @@ class ServiceOperations:
         for node, report in reports.items():
             member = self._node.members.member(node)
             if report is None or member is None:
-                problems.append(self._format_obstacle(node) or f"node {node} did not respond")
+                problems.append(f"node {node} {'did not respond' if self._is_connected(node) else 'is not connected'}")
             elif name in report.problems:
                 problems.append(f"node {node}: {report.problems[name]}")
             else:
@@ -267,8 +263,7 @@ class ServiceOperations:
         async def ask(member: NodeId) -> ServiceReport | None:
             if member == self._node.config.node:
                 return await self._build_report(query)
-            # Until the directory exists, a member may run a release that does not know the message.
-            if not self._node.members.directory.version or self._format_obstacle(member):
+            if not self._is_connected(member):
                 return None
             response: asyncio.Future[ServiceReport] = asyncio.get_running_loop().create_future()
             self._waiting[member, query.query_id] = response

@@ -20,7 +20,6 @@ from typing import Any
 
 import msgspec
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.net.http1.messages import Response, json_response
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import parse_body
@@ -97,11 +96,6 @@ class ShardRoutes:
         # A deposed leader may not know it yet, so the highest term wins.
         claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
         leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
-        if self._node.local_identity().format < SHARDING_FORMAT:
-            # A leader of the previous release reports no shards, but every member still holds the only one.
-            for group in self._node.groups():
-                if group.group_id == router.group_id and (leader := group.leadership.leader) is not None:
-                    leaders.setdefault(group.group_id, (leader, group.store.stats()))
         health = self._operations.health()
         to_repair = shards_to_repair(store, health)
         for shard in listing["shards"]:

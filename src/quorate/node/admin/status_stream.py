@@ -21,7 +21,6 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.transport import PeerTransport
-from quorate.node.admin.legacy_status import from_legacy, to_legacy
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.event_log import MAX_EVENTS, ClusterEvent, EventLog
 from quorate.node.replication.messages import StatusRequest, StatusResponse
@@ -148,7 +147,8 @@ class StatusStream:
 
     def _store_report(self, node: NodeId, report: StatusResponse) -> None:
         try:
-            self._reports[node] = self._encode(from_legacy(msgspec.json.decode(report.status)))
+            # Encoding again validates the JSON and removes line breaks, which would end the server-sent event.
+            self._reports[node] = self._encode(msgspec.json.decode(report.status))
         except (msgspec.DecodeError, RecursionError):
             return  # A faulty peer must not stop this node. The console treats it like a peer that did not respond.
         if report.samples:
@@ -174,7 +174,7 @@ class StatusStream:
     def _build_report(self, request: StatusRequest) -> StatusResponse:
         samples = self._encode([*self._event_log.samples]) if request.wants_samples else b""
         return StatusResponse(
-            self._encode(to_legacy(self._local_status())), self._event_log.events_since(request.after_ms), samples
+            self._encode(self._local_status()), self._event_log.events_since(request.after_ms), samples
         )
 
     def stop(self) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final, NamedTuple
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.consensus.api.replica import NodeId
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.replication.messages import EventualReport, ServiceReport
@@ -42,7 +41,7 @@ async def collect_eventual_reports(node: AdministeredNode) -> dict[NodeId, Servi
 
     This node alone cannot tell, because it may run older code and have received no such data.
     """
-    if node.local_identity().format < EVENTUAL_FORMAT or not node.members.directory.groups_of(SHARDED_SERVICE):
+    if not node.members.directory.groups_of(SHARDED_SERVICE):
         return {}
     reports = await node.collect_reports()
     return reports if any(report is not None and report.eventual is not None for report in reports.values()) else {}

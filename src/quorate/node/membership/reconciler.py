@@ -14,7 +14,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from quorate.common.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
 from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
@@ -174,7 +173,7 @@ class MembershipReconciler:
             if self._identity.founders:
                 self._submit(self._build_form_command(), now_ms)
             return
-        if not self._store.directory.version and self._host.format() >= DIRECTORY_FORMAT:
+        if not self._store.directory.version:
             self._submit(SeedDirectory(self._seed_records), now_ms)
         command = self._store.next_automatic_command(self._has_all_replicas)
         if command is not None:
@@ -276,10 +275,7 @@ class MembershipReconciler:
         if (member.address, member.admin, member.name, member.client_addresses) != current:
             self._submit(UpdateAddresses(config.node, self._identity.incarnation, *current), now_ms)
         labels = NodeLabels(config.placement.host, config.placement.zone)
-        if (
-            self._host.format() >= SHARDING_FORMAT
-            and self._store.sharding.labels.get(config.node, NodeLabels()) != labels
-        ):
+        if self._store.sharding.labels.get(config.node, NodeLabels()) != labels:
             self._submit(SetLabels(config.node, self._identity.incarnation, labels), now_ms)
 
     def _submit(self, command: AnyCommand, now_ms: int) -> None:

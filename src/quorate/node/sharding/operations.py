@@ -18,7 +18,7 @@ from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import AnyCommand, Drain, InvalidChangeError, Rebalance, SetLeaderZone
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.placement import PlacementError, ReplicaMove
-from quorate.services.membership.sharding import STALE_PLAN, check_format
+from quorate.services.membership.sharding import STALE_PLAN
 from quorate.services.membership.store import ClusterStore
 
 SHARDED_SERVICE: Final = "objects"
@@ -92,8 +92,6 @@ class ShardOperations:
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
         for _ in range(MAX_ATTEMPTS):
             try:
-                # A member of an older release could not decode the command.
-                check_format(frontend.group.format())
                 command = plan(frontend.store)
                 if command is None:
                     return

@@ -115,8 +115,7 @@ class BindIncarnation(Command, frozen=True, tag="BindIncarnation"):
     admin: str
     previous_incarnation: str | None = None
     """The incarnation that this one replaces. A node may lose its data directory twice before the group learns of the
-    first loss, and then only one of the two new directories exists. None matches any incarnation, and occurs in logs of
-    wire version 3.
+    first loss, and then only one of the two new directories exists. None matches any incarnation.
     """
 
 
@@ -164,8 +163,8 @@ class Recover(Command, frozen=True, tag="Recover"):
 class SeedDirectory(Command, frozen=True, tag="SeedDirectory"):
     """Creates the group directory from the groups with which the cluster was formed, of which it knows only the IDs.
 
-    The leader of the cluster group submits it once the cluster uses format 5. Until then, the handshake ensures that
-    all members run the same services and protocols, so every leader submits the same records.
+    The leader of the cluster group submits it right after `FormCluster`. The handshake ensures that the founding
+    members run the same services and protocols, so every leader submits the same records.
     """
 
     records: list[GroupRecord]

@@ -17,6 +17,7 @@ from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 FIRST_CREATED_GROUP: Final = 100
 """The first ID that `CreateGroup` assigns. Lower IDs are reserved for the groups with which a cluster is formed."""
 MAX_GROUPS: Final = 1_024
+NOT_SEEDED: Final = "the cluster is still starting: try again in a moment"
 
 
 class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):

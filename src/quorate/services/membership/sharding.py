@@ -17,7 +17,6 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.services.common.shard_map import FIRST_SHARD, MAX_SHARDS, ShardId, ShardMap, balanced_ranges
 from quorate.services.membership.commands import (
     Drain,
@@ -32,7 +31,7 @@ from quorate.services.membership.commands import (
     SetLeaderZone,
     StartReshard,
 )
-from quorate.services.membership.directory import MAX_GROUPS, GroupDirectory, ReplicaSet
+from quorate.services.membership.directory import MAX_GROUPS, NOT_SEEDED, GroupDirectory, ReplicaSet
 
 DEFAULT_REPLICA_COUNT: Final = 3
 STALE_PLAN: Final = "the plan is stale, because the shards or their replicas have changed in the meantime; try again"
@@ -43,7 +42,7 @@ class ShardingState(msgspec.Struct, frozen=True, array_like=True):
     """The slot map, the node labels and the placement policy. Every change creates a new instance."""
 
     version: int = 0
-    """Increases with every change. While it is 0, the state is left out of snapshots."""
+    """Increases with every change."""
     labels: dict[int, NodeLabels] = {}
     shard_map: ShardMap | None = None
     """None until the first reshard."""
@@ -65,7 +64,6 @@ class ShardingState(msgspec.Struct, frozen=True, array_like=True):
 class Cluster(Protocol):
     """The parts of `ClusterStore` that the sharding commands use. Its methods document themselves there."""
 
-    cluster_format: int
     members: dict[int, Member]
     directory: GroupDirectory
     sharding: ShardingState
@@ -104,7 +102,7 @@ def check_reshard(cluster: Cluster, service: str, shard_count: int) -> ShardMap:
         raise InvalidChangeError(f"the number of shards must be from 1 to {MAX_SHARDS}, not {shard_count}")
     records, state = cluster.directory.groups_of(service), cluster.sharding
     if not cluster.directory.version:
-        raise InvalidChangeError("the cluster is still starting: try again in a moment")
+        raise InvalidChangeError(NOT_SEEDED)
     if not records or records[0].group == 0:
         raise InvalidChangeError(f"the service {service[:40]} is not enabled: see `quorate service enable`")
     shard_map = state.shard_map or ShardMap({FIRST_SHARD: records[0].group})
@@ -133,7 +131,6 @@ class ShardingCommands:
 
     def start_reshard(self, command: StartReshard) -> None:
         cluster = self._cluster
-        check_format(cluster.cluster_format)
         shard_map, state = check_reshard(cluster, command.service, command.shard_count), cluster.sharding
         if (command.map_version, command.directory_version) != (shard_map.version, cluster.directory.version):
             raise InvalidChangeError(STALE_PLAN)
@@ -231,7 +228,6 @@ class ShardingCommands:
     # --- labels and policy -------------------------------------------------------------------
 
     def set_labels(self, command: SetLabels) -> None:
-        check_format(self._cluster.cluster_format)
         if command.incarnation != self._cluster.require_member(command.node).incarnation:
             raise InvalidChangeError(f"node {command.node} is registered with a different data directory")
         labels = self._cluster.sharding.labels
@@ -317,15 +313,6 @@ class ShardingCommands:
             if node in self._cluster.sharding.draining and node not in current:
                 raise InvalidChangeError(f"node {node} is being drained, so it cannot take a replica")
         return self._cluster.check_replica_nodes(nodes, current)
-
-
-def check_format(cluster_format: int) -> None:
-    """Raise `InvalidChangeError` if the format does not include sharding."""
-    if cluster_format < SHARDING_FORMAT:
-        raise InvalidChangeError(
-            f"sharding needs format {SHARDING_FORMAT}, which the cluster adopts once every member is connected and "
-            "runs a release that supports it"
-        )
 
 
 def _with(items: Iterable[int], item: int) -> tuple[int, ...]:

@@ -26,7 +26,6 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.common.runtime import format_version
-from quorate.common.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.registry import PROTOCOLS
 from quorate.services.api import SnapshotChunks
@@ -66,6 +65,7 @@ from quorate.services.membership.commands import (
 from quorate.services.membership.directory import (
     FIRST_CREATED_GROUP,
     MAX_GROUPS,
+    NOT_SEEDED,
     GroupDirectory,
     GroupRecord,
     ReplicaSet,
@@ -105,21 +105,11 @@ class _MembershipState(msgspec.Struct, frozen=True, array_like=True):
     leaving: list[Member]
     removed: dict[str, int]
     group_versions: dict[int, int]
+    directory: GroupDirectory
+    sharding: ShardingState
 
 
-class _StateWithDirectory(_MembershipState, frozen=True):
-    """The serialized state once the directory is seeded. Until then, the bytes must match earlier releases."""
-
-    directory: GroupDirectory = GroupDirectory()
-
-
-class _StateWithSharding(_StateWithDirectory, frozen=True):
-    """The serialized state once the cluster has shards or node labels."""
-
-    sharding: ShardingState = ShardingState()
-
-
-_FORMAT: Final = 1
+_FORMAT: Final = 2
 
 
 class ClusterStore:
@@ -316,7 +306,7 @@ class ClusterStore:
             group = self._handlers[type(command)](command)
         except InvalidChangeError as error:
             return MembershipResult(self.version, str(error))
-        if self.version != version and self.cluster_format >= SHARDING_FORMAT:
+        if self.version != version:
             self._advance_unaffected_groups(version, members)
         return MembershipResult(self.version, None, self.serialize() != before, group)
 
@@ -330,13 +320,9 @@ class ClusterStore:
             [self.leaving[node] for node in sorted(self.leaving)],
             dict(sorted(self.removed.items())),
             dict(sorted(self.group_versions.items())),
+            self.directory,
+            self.sharding,
         )
-        if self.sharding.version:
-            state = _StateWithSharding(
-                **msgspec.structs.asdict(state), directory=self.directory, sharding=self.sharding
-            )
-        elif self.directory.version:
-            state = _StateWithDirectory(**msgspec.structs.asdict(state), directory=self.directory)
         return msgspec.msgpack.encode(state)
 
     @classmethod
@@ -356,7 +342,7 @@ class ClusterStore:
         """
         format_version.check_array_item("the list of members", data, 0, _FORMAT)
         try:
-            state = msgspec.msgpack.decode(data, type=_StateWithSharding)
+            state = msgspec.msgpack.decode(data, type=_MembershipState)
         except (msgspec.DecodeError, ValueError) as error:
             raise ValueError(f"invalid membership state: {error}") from error
         self.cluster_id, self.version = state.cluster_id, state.version
@@ -460,8 +446,6 @@ class ClusterStore:
         self._increment_version()
 
     def _keep_members(self, command: IncrementVersion) -> None:
-        if self.cluster_format < ZOOKEEPER_ACL_FORMAT:
-            raise InvalidChangeError(f"this command needs format {ZOOKEEPER_ACL_FORMAT}, not {self.cluster_format}")
         self._check_version(command.expected_version)
         self.check_no_pending_change()
         self._increment_version()
@@ -470,8 +454,6 @@ class ClusterStore:
 
     def _seed_directory(self, command: SeedDirectory) -> None:
         self._check_formed()
-        if self.cluster_format < DIRECTORY_FORMAT:
-            raise InvalidChangeError(f"the group directory needs format {DIRECTORY_FORMAT}, not {self.cluster_format}")
         if self.directory.version:
             return
         records = sorted(command.records, key=lambda record: record.group)
@@ -562,10 +544,7 @@ class ClusterStore:
     def _require_record(self, group: int) -> GroupRecord:
         self._check_formed()
         if not self.directory.version:
-            raise InvalidChangeError(
-                f"the groups are fixed until the cluster has adopted format {DIRECTORY_FORMAT}, which it does once "
-                "every member is connected and runs a release that supports it"
-            )
+            raise InvalidChangeError(NOT_SEEDED)
         record = self.directory.groups.get(group)
         if record is None:
             raise InvalidChangeError(f"there is no group {group}")

@@ -443,12 +443,11 @@ def test_random_bodies_cause_no_server_error(body: bytes) -> None:
 def test_node_without_a_quorum_is_ready_only_for_eventual_traffic() -> None:
     router = {"service": "objects", "map_version": 0, "serving": True}
     router["frontend"] = {"eventual_objects": 0, "code_hash": 1}
-    isolated = status(groups=[group(leader=None, role="candidate")], routers=[router], format=8)
+    isolated = status(groups=[group(leader=None, role="candidate")], routers=[router])
     assert readyz_eventual(isolated)[0] and not readyz(isolated)[0]
     for change in (
         {"disk_full": True},
         {"state": "joining"},
-        {"format": 7},
         {"routers": [router | {"serving": False}]},
         {"routers": [router | {"frontend": {"code_hash": 1}}]},
     ):

@@ -52,7 +52,6 @@ class PageCluster(Cluster):
 
     def __init__(self, node_count: int = 3) -> None:
         super().__init__(served=[Page], node_count=node_count)
-        self.wait_until(lambda: all(node.local_identity().format >= 8 for node in self.nodes.nodes.values()))
         self.sleep(1)
         self.muted: set[int] = set()
         for node in self.nodes.nodes.values():

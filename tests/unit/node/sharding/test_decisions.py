@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import MAX_CONCURRENT_MOVES, NodeHealth
 from quorate.node.sharding.description import describe_placement
@@ -14,12 +13,10 @@ from quorate.services.membership.commands import (
     DropGroup,
     FinishSlotMove,
     InvalidChangeError,
-    NodeLabels,
     PlaceShard,
     Remove,
     Resync,
     SeedDirectory,
-    SetLabels,
     StartReshard,
 )
 from quorate.services.membership.directory import GroupRecord
@@ -35,7 +32,6 @@ HEALTHY = NodeHealth(frozenset(range(10)))
 class Sharded(MembershipHarness):
     def __init__(self, voters: int, placements: dict[int, tuple[int, ...]] | None = None) -> None:
         super().__init__(voters)
-        self.store.cluster_format = SHARDING_FORMAT
         self.apply_ok(SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "objects", "raft")]))
         if placements is not None:
             self.apply_ok(StartReshard(0, 1, "objects", len(placements), len(placements[0]), placements))
@@ -72,13 +68,6 @@ def test_reshard_grows_and_shrinks_one_at_a_time() -> None:
         assert len(cluster.store.groups) == count + 1
     assert ClusterStore.deserialize(cluster.store.serialize()).sharding == cluster.store.sharding
     assert "is a shard" in cluster.apply_rejected(DropGroup(100))
-
-
-def test_commands_need_format_7() -> None:
-    cluster = Sharded(3)
-    cluster.store.cluster_format = SHARDING_FORMAT - 1
-    for command in (cluster.plan(2), SetLabels(1, incarnation_of(1), NodeLabels("a"))):
-        assert "needs format 7" in cluster.apply_rejected(command)
 
 
 def test_shards_of_a_small_cluster_gain_replicas_as_it_grows() -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.common.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import (
     Add,
     AnyCommand,
     CreateGroup,
     DropGroup,
+    Promote,
     Recover,
     Remove,
     Resync,
@@ -27,7 +27,6 @@ SEED = SeedDirectory([GroupRecord(1, "zookeeper", "zab"), GroupRecord(0, "cluste
 
 def seeded(voters: int = 3) -> MembershipHarness:
     harness = MembershipHarness(voters)
-    harness.store.cluster_format = DIRECTORY_FORMAT
     harness.apply_ok(SEED)
     return harness
 
@@ -45,12 +44,9 @@ def reach(harness: MembershipHarness, group: int) -> None:
     assert harness.store.progress_report(group) is None
 
 
-def test_directory_needs_format_5_and_the_original_groups() -> None:
+def test_directory_needs_the_original_groups() -> None:
     harness = MembershipHarness()
-    harness.store.cluster_format = 4
-    assert "needs format 5" in harness.apply_rejected(SEED)
-    assert "until the cluster has adopted format 5" in harness.apply_rejected(CreateGroup("etcd", "raft"))
-    harness.store.cluster_format = 5
+    assert "still starting" in harness.apply_rejected(CreateGroup("etcd", "raft"))
     assert "groups 0, 1, not 1" in harness.apply_rejected(SeedDirectory(SEED.records[:1]))
     harness.apply_ok(SEED)
     create(harness)
@@ -70,7 +66,7 @@ def test_group_ids_are_never_reused() -> None:
     harness = seeded()
     first = create(harness)
     harness.apply_ok(DropGroup(first))
-    harness.store = ClusterStore.deserialize(harness.store.serialize(), DIRECTORY_FORMAT)
+    harness.store = ClusterStore.deserialize(harness.store.serialize())
     assert harness.store.directory.is_dropped(first) and not harness.store.directory.is_dropped(first + 1)
     assert create(harness) == first + 1
 
@@ -144,9 +140,13 @@ def test_member_in_a_replica_set_cannot_leave_but_can_be_resynced() -> None:
 
 def test_membership_change_is_dangerous_while_a_replica_set_has_no_quorum() -> None:
     harness = seeded(5)
-    group, change = create(harness, (4, 5)), Add(0, 6, address(6))
-    assert f"group {group} has no quorum" in str(assess_change(harness.store, change, [1, 2, 3, 4], {}).danger)
-    assert assess_change(harness.store, change, [2, 3, 4, 5], {}).danger is None
+    group, change = create(harness, (3, 4, 5)), Promote(0, 3)
+    assert assess_change(harness.store, Add(0, 6, address(6)), [1, 2, 3], {}).danger is None, "the group is unaffected"
+    harness.apply_ok(Resync(3, incarnation_of(3, 2), address(3), ""))
+    for pending in harness.store.pending_groups():
+        reach(harness, pending)
+    assert f"group {group} has no quorum" in str(assess_change(harness.store, change, [1, 2, 3, 4], {3: 0}).danger)
+    assert assess_change(harness.store, change, [2, 3, 4, 5], {3: 0}).danger is None
 
 
 def test_change_is_refused_if_a_quorum_needs_a_node_that_holds_no_replica() -> None:

@@ -470,7 +470,7 @@ def test_invalid_snapshot_is_rejected_and_leaves_store_unchanged() -> None:
         with pytest.raises(ValueError, match="invalid membership state"):
             loader.finish()
     other = harness.store.restore()
-    other.feed(before.replace(b"\x01", b"\x09", 1))
+    other.feed(before.replace(bytes([ClusterStore.format]), b"\x09", 1))
     with pytest.raises(UnknownFormatError, match="the list of members has format 9"):
         other.finish()
     assert harness.store.serialize() == before
