@@ -30,7 +30,7 @@ from quorate.node.replication.snapshot_header import SnapshotHeader, decode_head
 from quorate.node.sharding.local_log import decode_records, encode_records, local_group_of
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.eventual import encode_entries
-from quorate.objects.protocol.messages import ObjectName, without_shared_positions
+from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.consul.store import store as consul_store
@@ -245,7 +245,7 @@ class Crate(quorate.Object):
 
 def write_object_state(version: int) -> bytes:
     state = object_type_of(Crate).encode_state(object_type_of(Crate).create("key", {"values": sample_values()}))
-    return state if version >= 4 else without_shared_positions(state)
+    return state
 
 
 def read_object_state(data: bytes, version: int) -> object:

@@ -9,7 +9,6 @@ from typing import Any
 
 import quorate
 from quorate import crdt
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
@@ -44,7 +43,7 @@ class EventualCluster(Cluster):
 
     def _is_ready(self, node: int) -> bool:
         routers = self.nodes.nodes[node].routers() if self.nodes.is_up(node) else []
-        return bool(routers) and routers[0].is_open and routers[0].format() >= EVENTUAL_FORMAT
+        return bool(routers) and routers[0].is_open
 
     def restart(self, node: int) -> None:
         """Cut the node's power if it is running, and wait until it serves again."""

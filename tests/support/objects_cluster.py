@@ -225,6 +225,5 @@ class Cluster:
 def sharded_cluster(node_count: int, shard_count: int, replica_count: int | None = None, **options: Any) -> Cluster:
     """Return a cluster whose slots are spread over `shard_count` shards. `options` are passed to `Cluster`."""
     cluster = Cluster(node_count=node_count, **options)
-    cluster.sleep(1.5)  # The nodes adopt the newest format.
     cluster.reshard(shard_count, replica_count)
     return cluster

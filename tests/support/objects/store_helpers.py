@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.common.runtime.format_version import NEWEST
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.commands import Command, make_result_key, object_key
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
@@ -12,12 +11,6 @@ from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 NOW_MS = 1_800_000_000_000
 APPLES = object_key(ObjectName("stock", "apples"))
 PEARS = object_key(ObjectName("stock", "pears"))
-
-
-def new_store() -> ObjectsStore:
-    store = ObjectsStore()
-    store.cluster_format = NEWEST
-    return store
 
 
 def apply(store: ObjectsStore, *commands: Command, at_ms: int = NOW_MS) -> list[ApplyResult]:
@@ -29,7 +22,7 @@ def result_key(issued_ms: int = NOW_MS, number: int = 0) -> bytes:
 
 
 def restore_store(chunks: list[bytes]) -> ObjectsStore:
-    replica = new_store()
+    replica = ObjectsStore()
     loader = replica.restore()
     for chunk in chunks:
         loader.feed(chunk)

@@ -557,34 +557,3 @@ def test_file_that_shadows_a_standard_module_is_rejected(tmp_path: Path) -> None
     file.write_text("import quorate\nclass Queue(quorate.Object): ...\n")
     with pytest.raises(LoadError, match="would shadow the module queue"):
         load(file)
-
-
-class Gauge(quorate.Object):
-    history: dict[str, float] = {}  # noqa: RUF012
-
-    def count(self) -> int:
-        return len(self.history)
-
-    def record(self) -> None:
-        self.history["b"] = 1.0
-
-    def clear(self) -> None:
-        self.history.clear()
-
-
-@quorate.transaction
-async def count_readings(t: quorate.Transaction) -> int:
-    return (await t.get(Gauge, "a")).count()
-
-
-def test_infinity_that_an_older_release_stored_can_be_repaired() -> None:
-    target = ObjectName("gauge", "a")
-    state = b"\x92\x01\x81\xa7history\xc7\x19\x01\x92\xabOrderedDict\x81\xa1a\xcb\x7f\xf0\x00\x00\x00\x00\x00\x00"
-
-    async def scenario(node: FakeNode) -> None:
-        calls = map(call, ["count", "record", "clear", "record"])
-        response = await node.call(target, *calls, revision=1, state=state)
-        assert [result.problem is None for result in response.results] == [True, False, True, True]
-        assert (await node.run("count_readings", {target: state})).problem is None
-
-    run_scenario(scenario, UserCode([Gauge, count_readings]))

@@ -189,16 +189,3 @@ def test_class_of_a_value_is_dropped_if_the_new_type_does_not_allow_it() -> None
         "a", 1, data
     )
     assert (upgraded.point, upgraded.pet) == (Point(1), {"names": ["rex"]})
-
-
-def test_shared_value_from_an_earlier_build_is_never_guessed() -> None:
-    def without_positions(hints: dict[str, Any], **fields: Any) -> bytes:
-        return msgspec.msgpack.encode(msgspec.msgpack.decode(encode_state(hints, **fields))[:2])
-
-    hints = dict.fromkeys("abc", list[int])
-    object_type = make_object_type(hints, lambda state: None)
-    assert object_type.decode_state("a", 1, without_positions(hints, a=[], b=NUMBERS, c=NUMBERS)).c == [1]
-    ambiguous = without_positions(hints, a=NUMBERS, b=[], c=NUMBERS)
-    assert make_object_type(hints).decode_state("a", 1, ambiguous).c == [1]
-    with pytest.raises(SchemaMismatchError, match="change the object once with the previous version"):
-        object_type.decode_state("a", 1, ambiguous)

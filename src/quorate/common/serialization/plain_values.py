@@ -84,15 +84,12 @@ def _children(value: Any) -> Sequence[Any] | None:
 class PlainState:
     """Exposes an object's encoded state as plain values, which a migration edits before decoding with new types."""
 
-    def __init__(self, data: bytes, shared: Sequence[int] | None) -> None:
-        """Decode a state, given its `shared_positions`, or `None` if they were not recorded.
+    def __init__(self, data: bytes, shared: Sequence[int]) -> None:
+        """Decode a state, given its `shared_positions`.
 
         Dict keys must not be tuples or records, which replicated objects do not allow.
-
-        Raises:
-            SerializationError: The state has a shared object that cannot be identified without the positions.
         """
-        self._shared = None if shared is None else iter(shared)
+        self._shared = iter(shared)
         self._containers: list[Any] = []
         self._in_progress: set[int] = set()
         """The IDs of the containers that are still being filled."""
@@ -134,7 +131,7 @@ class PlainState:
         if marker == "pairs":
             return self._fill_container({}, args[0], args[1]), ()
         if marker == REFERENCE_MARKER:
-            copy = self._copy(self._reference_target(args[0]))
+            copy = self._copy(self._containers[next(self._shared)])
             return copy, self._markers_of(copy, None)
         value, markers = self._resolve(args[-1])
         return value, ((marker, *args[:-1]), *markers)
@@ -151,18 +148,6 @@ class PlainState:
         self._fill(container, zip(keys, items, strict=True))
         self._in_progress.remove(object_id(container))
         return container
-
-    def _reference_target(self, number: int) -> Any:
-        if self._shared is not None:
-            return self._containers[next(self._shared)]
-        # Any earlier container may have been immutable, so each one from this position on is a candidate.
-        candidates = self._containers[number:]
-        if any(object_id(candidate) in self._in_progress or candidate != candidates[0] for candidate in candidates):
-            raise SerializationError(
-                "it was stored in format 3 with a list, dict or dataclass that is used in two places; "
-                "change the object once with the previous version of the class, so that it is stored again"
-            )
-        return candidates[0]
 
     def _copy(self, original: Any) -> Any:
         """Copy a shared container with its markers. A reference cycle is kept as it is."""

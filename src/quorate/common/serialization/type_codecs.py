@@ -330,9 +330,7 @@ class TextCodec(TypeCodec):
     is_immutable = True
 
     def __init__(self, value_type: type, build_codec: Callable[[type], TypeCodec]) -> None:
-        # Older releases encoded timezone-aware datetimes as MessagePack timestamps, which decode directly to
-        # `datetime`.
-        super().__init__((value_type,), (str, value_type), build_codec)
+        super().__init__((value_type,), (str,), build_codec)
         self._value_type = value_type
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
@@ -356,7 +354,7 @@ class TextCodec(TypeCodec):
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         try:
-            return plain if type(plain) is self._value_type else msgspec.convert(plain, self._value_type)
+            return msgspec.convert(plain, self._value_type)
         except msgspec.ValidationError as error:
             raise SerializationError(str(error)) from error
 

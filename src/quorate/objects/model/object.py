@@ -121,7 +121,7 @@ class Object(KeyedBase):
         It is the name of the client's bearer token if that has one, and otherwise the name in its certificate. For
         the certificate of a node or of another cluster, it is the whole URI, such as `quorate://staging/client/ann`.
 
-        It is `None` for a client with neither, in a scheduled task, and for a call through a node of an older release.
+        It is `None` for a client with neither, and in a scheduled task.
         Never grant access to `None`. Pass the name as an argument if a task needs it.
         """
         return CALLER.get()

@@ -2,7 +2,7 @@
 
 A task stores a secret's name and never its value, so the value cannot reach the WAL, a snapshot, a backup or a listing.
 A header with a secret is stored as the pair `("HEADER:SECRET", prefix)`. No real header name has a colon, so a header
-value from a client cannot pose as a secret, and a node of an older release fails to send the request and retries it.
+value from a client cannot pose as a secret.
 """
 
 from __future__ import annotations

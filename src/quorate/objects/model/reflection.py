@@ -61,10 +61,8 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     version: int
     fields: msgspec.Raw
-    shared: list[int] | None = None
-    """See `plain_values.shared_positions`. Omitted if nothing is shared, and before cluster
-    format 4.
-    """
+    shared: tuple[int, ...] = ()
+    """See `plain_values.shared_positions`. Omitted if nothing is shared."""
 
 
 class RemoteFunction:
@@ -253,8 +251,7 @@ class ObjectType(Generic[O]):
     def encode_state(self, instance: O, stored: bytes | None = None) -> bytes:
         """Encode the instance for storage. Equal states produce equal bytes.
 
-        A result that equals `stored`, the previous state, may contain infinity or NaN. Older releases accepted them
-        inside subclasses, and such an object must still load, so that a method can repair it.
+        A result that equals `stored`, the previous state, is not searched for infinity and NaN again.
 
         Raises:
             SerializationError: A field is undeclared, or its value does not match its type.

@@ -72,16 +72,6 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A JSON object with additional fields for the error response."""
 
 
-def without_shared_positions(state: bytes) -> bytes:
-    """Return an object's state as cluster format 3 stores it.
-
-    That format has the class version and the fields, but not the positions of shared values.
-    """
-    if not state.startswith(b"\x93"):  # a MessagePack array of three items
-        return state
-    return msgspec.msgpack.encode(msgspec.msgpack.decode(state, type=list[msgspec.Raw])[:2])
-
-
 HIDDEN_ARGUMENTS: Final = ("quorate:arguments", "hidden")
 """A header that marks a scheduled call whose arguments contain secrets, so that task lists omit them."""
 
@@ -131,18 +121,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     task_name: str = ""
     """Set if this call is a task that the target object scheduled under a name, which lets the object cancel it."""
     caller: str | None = None
-    """The name that the receiving node authenticated, which is empty for an anonymous client. It is None for a task,
-    and for a request that a node of an older release received.
-    """
-
-
-def is_same_caller(first: str | None, second: str | None) -> bool:
-    """Return whether two requests with the same id come from one client, so that they may share a result.
-
-    An unknown caller matches all others. Otherwise a retry during a rolling upgrade would be told that it was not
-    executed.
-    """
-    return first == second or first is None or second is None
+    """The name that the receiving node authenticated, which is empty for an anonymous client. It is None for a task."""
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):

@@ -41,7 +41,7 @@ def check_host(outbound: OutboundRequest) -> None:
         return
     try:
         host = host_of(outbound.url)
-    except ValueError as error:  # An older release accepted the URL.
+    except ValueError as error:  # The node that accepted the URL may run a Python with a more lenient parser.
         raise OutboundRefused(str(error)) from None
     if not AllowList(outbound.allow_list).allows(host):
         raise OutboundRefused(f"the host {host} is not in objects.outbound_allow_list")

@@ -106,7 +106,7 @@ class ObjectsRouter:
         self.shards: Final[dict[ShardId, ShardFrontend]] = {}
         """The replicas on this node."""
         self.settings: Final = settings
-        self._worker: Final = WorkerClient(worker, host.format)
+        self._worker: Final = WorkerClient(worker)
         self._messenger: Final = PeerMessenger(host)
         self.locator: Final = ShardLocator(host, self._messenger)
         self._forwarder: Final = LeaderForwarder(host, self.locator, self._messenger)
@@ -117,7 +117,7 @@ class ObjectsRouter:
         self._tasks: Final = BackgroundTasks()
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
         self.lister: Final = KeyLister(self.locator, self.client)
-        self.task_manager: Final = TaskManager(host, self.locator, self.client, self.lister)
+        self.task_manager: Final = TaskManager(self.locator, self.client, self.lister)
         self.eventual: Final = Coordinator(host, config, self._worker)
         self.local_state: Final = self.eventual.table
         self._register_handlers()
@@ -176,7 +176,7 @@ class ObjectsRouter:
             ValueError: The request id is invalid.
         """
         shard = self._only_shard()
-        is_checked = shard is not None and bool(call.request_id) and shard.needs_admission_check(call.request_id)
+        is_checked = shard is not None and bool(call.request_id) and shard.is_cache_full_for(call.request_id)
         is_blocked = shard is not None and (is_checked or not shard.has_capacity.is_set())
         if not is_blocked and read_options is None:
             self._forwarder.submit(target, call, timeout_s, on_result, is_retry=is_retry)
@@ -265,7 +265,7 @@ class ObjectsRouter:
             return await self._forward(target, call, is_retry, timeout_s)
         await shard.has_capacity.wait()
         if request_id := call.request_id:
-            is_checked = shard.needs_admission_check(request_id)
+            is_checked = shard.is_cache_full_for(request_id)
             rejection = await shard.check_admission(request_id, timeout_s) if is_checked else None
             return rejection or await self._execute_locally(shard, target, call, is_retry, timeout_s)
         request_ids = self._forwarder.request_ids
@@ -442,7 +442,7 @@ async def _start_if_admitted(
     on_result: Callable[[RequestResult], None],
 ) -> None:
     """Start a call once its id has been admitted and the shard has capacity."""
-    if request_id and shard.needs_admission_check(request_id):
+    if request_id and shard.is_cache_full_for(request_id):
         rejection = await shard.check_admission(request_id, timeout_s)
         if rejection is not None:
             on_result(rejection)

@@ -32,7 +32,6 @@ from quorate.services.objects.execution.result import (
     outcome_unknown,
     refused,
     session_token,
-    upgrade_incomplete,
     wrong_shard,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
@@ -42,7 +41,7 @@ from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, r
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient
-from quorate.services.objects.store.commands import OPAQUE_PREFIX, SWEEP_FORMAT, make_result_key
+from quorate.services.objects.store.commands import OPAQUE_PREFIX, make_result_key
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
@@ -150,14 +149,11 @@ class ShardFrontend:
 
     # --- admission of opaque request ids ---------------------------------------------------------------
 
-    def needs_admission_check(self, request_id: str) -> bool:
-        """Return whether the request has to pass `check_admission` first. Raises `ValueError` for an invalid id."""
-        if self.store.cluster_format < SWEEP_FORMAT:
-            return make_result_key(request_id) >= OPAQUE_PREFIX
-        return self._is_cache_full_for(request_id)
+    def is_cache_full_for(self, request_id: str) -> bool:
+        """Return whether the id is opaque and new while the cache is full, according to this replica.
 
-    def _is_cache_full_for(self, request_id: str) -> bool:
-        """Return whether the id is opaque and new while the cache is full, according to this replica."""
+        Such a request has to pass `check_admission` first. An invalid id may raise `ValueError`.
+        """
         store = self.store
         if not len(store.opaque_index) or opaque_key_bytes(store) < self.context.settings.idempotency_cache_bytes:
             return False
@@ -173,14 +169,9 @@ class ShardFrontend:
             async with asyncio.timeout(timeout_s):
                 while not await self.read_index():  # noqa: ASYNC110
                     await asyncio.sleep(READ_RETRY_DELAY_S)
-                # Once the cluster has adopted the format, the store learns of it through the leader's first `Sweep`.
-                while self.store.cluster_format < SWEEP_FORMAT:
-                    if self.group.format() < SWEEP_FORMAT:
-                        return upgrade_incomplete()
-                    await asyncio.sleep(READ_RETRY_DELAY_S)
         except TimeoutError:
             return outcome_unknown()
-        return key_cache_full() if self._is_cache_full_for(request_id) else None
+        return key_cache_full() if self.is_cache_full_for(request_id) else None
 
     # --- on the leader ---------------------------------------------------------------------------------
 
@@ -194,7 +185,7 @@ class ShardFrontend:
             self._execute_admitted(queued)
         elif not self.has_capacity.is_set():
             queued.respond(refused())
-        elif queued.result_key >= OPAQUE_PREFIX and self.needs_admission_check(queued.call.request_id):
+        elif queued.result_key >= OPAQUE_PREFIX and self.is_cache_full_for(queued.call.request_id):
             self.spawn(self._execute_if_admitted(queued))
         else:
             self._execute_admitted(queued)

@@ -103,7 +103,6 @@ def test_request_id_of_another_caller_is_rejected(cluster: Cluster) -> None:
         [replayed] = [result for result in cached if result.problem is None]
         assert winner.value == replayed.value
         assert {result.problem.name for result in cached if result.problem} == {"RequestReused"}
-        assert (await send(None)).value == replayed.value, "a retry through a node of the previous release"
 
     for node in cluster.routers():
         for kind in ("call", "run", "delete"):

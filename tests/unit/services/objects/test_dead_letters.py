@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import Catalogue, TaskSpec
 from quorate.objects.protocol.task_info import redact_url
 from quorate.services.objects.execution.quota import Quota
@@ -33,9 +32,8 @@ def apply(store: ObjectsStore, command: Command) -> ApplyResult:
     return store.apply([msgspec.msgpack.encode(command)], 5)[0]
 
 
-def store_with_dead_letter(cluster_format: int = DEAD_LETTER_FORMAT) -> ObjectsStore:
+def store_with_dead_letter() -> ObjectsStore:
     store = ObjectsStore()
-    store.cluster_format = cluster_format
     apply(store, Commit((), tasks=(TIMER,)))
     apply(store, Postpone(TASK_ID, 5, failure=TaskFailure("boom", 5, is_permanent=True)))
     return store
@@ -73,12 +71,6 @@ def test_retry_does_not_start_a_timer_early() -> None:
     assert store.due_tasks(8, 10) == []
 
 
-def test_older_format_stores_no_failure() -> None:
-    store = store_with_dead_letter(DEAD_LETTER_FORMAT - 1)
-    assert (task := store.get_task(TASK_ID.encode())) is not None and task.failure is None
-    assert isinstance(apply(store, CancelTask(TASK_ID)), Aborted)
-
-
 @pytest.mark.parametrize(
     ("origin", "url", "may_see", "may_change"),
     [
@@ -100,7 +92,6 @@ def test_access_follows_the_classes_of_both_ends(origin: str, url: str, may_see:
 
 def cluster_with(*specs: TaskSpec) -> Cluster:
     cluster = Cluster()
-    cluster.sleep(1.5)  # The nodes adopt the newest format.
     cluster.statuses = [401, 200]
     commit = Commit((), tasks=tuple(Task(spec, ORIGIN) for spec in specs))
     cluster.run(0, cluster.shard(0).submit(msgspec.msgpack.encode(commit)))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import msgspec
 import pytest
 
 import quorate
@@ -12,7 +11,7 @@ from quorate.objects.protocol.messages import TaskSpec
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import Commit, Sweep, Task
 from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
-from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, new_store, restore_store
+from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, restore_store
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
 TIMER = Task(TaskSpec(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES)
@@ -39,7 +38,7 @@ def pending_tasks(store: ObjectsStore) -> list[bytes]:
     ],
 )
 def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_timer: bool, is_cancelled: bool) -> None:
-    store = new_store()
+    store = ObjectsStore()
     apply(store, Commit((), tasks=(Task(TaskSpec(NOW_MS, url, b"{}", is_timer=is_timer), origin),)))
     store = restore_store([*store.snapshot()])
     apply(store, DELETE_APPLES)
@@ -48,7 +47,7 @@ def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_ti
 
 def test_many_tasks_are_cancelled_immediately_and_removed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SWEEP_BATCH_SIZE", 4)
-    store = new_store()
+    store = ObjectsStore()
     apply(store, Sweep(0), Commit((), tasks=(TIMER,) * 11), DELETE_APPLES)
     store = restore_store([*store.snapshot()])
     assert (len(store.tasks), pending_tasks(store)) == (7, [])
@@ -60,13 +59,6 @@ def test_many_tasks_are_cancelled_immediately_and_removed_incrementally(monkeypa
     while store.needs_sweep(0):
         apply(store, Sweep(0))
     assert (len(store.tasks), len(pending_tasks(store)), len(store.deletions)) == (1, 1, 0)
-
-
-def test_deletion_in_an_older_log_replays_without_cancelling() -> None:
-    store = new_store()
-    apply(store, Commit((), tasks=(TIMER,)))
-    assert store.apply([msgspec.msgpack.encode((1, (), ((APPLES, None),), (), (), ()))], NOW_MS) == [2]
-    assert len(pending_tasks(store)) == 1
 
 
 class Alarm(quorate.Object):

@@ -82,7 +82,6 @@ class Site:
         self.requests: list[tuple[int, Request]] = []
         self.loses_next_response = False
         self.machine = self.cluster.simulation.boot("client")
-        self.cluster.sleep(1.5)  # The nodes adopt the newest format.
         for node in self.urls:
             self.cluster.run(node, self._listen(node))
 

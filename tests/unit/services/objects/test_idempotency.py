@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import warnings
 from collections.abc import Iterator
 from random import Random
 
-import msgspec
 import pytest
 
 from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.store.commands import Commit, Sweep, make_result_key
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, ObjectsStore
 from quorate.services.objects.store.task_index import task_key
-from tests.support.objects import store_helpers
-from tests.support.objects.idempotency import UUID, error_of, sleep
-from tests.support.objects.store_helpers import NOW_MS, apply, new_store, restore_store, result_key
+from tests.support.objects.store_helpers import NOW_MS, apply, restore_store, result_key
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
+
+UUID = "8e03978e-40d5-43e8-bc93-6894a57f9324"
+
+
+def sleep(cluster: Cluster, seconds: float) -> None:
+    cluster.run(0, asyncio.sleep(seconds))
+
+
+def error_of(result: RequestResult) -> str | None:
+    return None if result.problem is None else result.problem.name
 
 
 @pytest.fixture
@@ -34,7 +43,7 @@ def cluster() -> Iterator[Cluster]:
 @pytest.mark.parametrize("key", [UUID, "7", "1766348326-unixseconds", task_key(NOW_MS, 1, 0).decode()])
 def test_opaque_key_outlives_the_window_of_timestamped_keys(key: str) -> None:
     assert request_timestamp_ms(key) is None
-    store, commit = new_store(), Commit((), (), ((make_result_key(key), b"result"),))
+    store, commit = ObjectsStore(), Commit((), (), ((make_result_key(key), b"result"),))
     assert apply(store, commit) == [1]
     apply(store, Sweep(NOW_MS), at_ms=NOW_MS + MAX_CLOCK_SKEW_MS)
     store = restore_store([*store.snapshot()])
@@ -82,7 +91,7 @@ def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster,
 
 @pytest.mark.parametrize("seed", range(10))
 def test_no_request_runs_twice_however_the_clock_jumps(seed: int) -> None:
-    random, store, now_ms, log_ms = Random(seed), new_store(), NOW_MS, NOW_MS
+    random, store, now_ms, log_ms = Random(seed), ObjectsStore(), NOW_MS, NOW_MS
     apply(store, Sweep(0))
     applied: list[Commit] = []
     for number in range(200):
@@ -100,11 +109,7 @@ def test_no_request_runs_twice_however_the_clock_jumps(seed: int) -> None:
             store = restore_store([*store.snapshot()])
 
 
-def test_snapshot_of_format_1_loads() -> None:
-    head = (1, 1, 7, NOW_MS, NOW_MS - RESULT_RETENTION_MS, (1, 0, 0))
-    store = restore_store([*map(msgspec.msgpack.encode, [head, (2, [(store_helpers.APPLES, 7, b"state")], 0)])])
-    assert (store.objects.get(store_helpers.APPLES), store.log_time_ms) == ((7, b"state"), NOW_MS)
-    apply(store, Sweep(0, NOW_MS - MAX_CLOCK_SKEW_MS))
-    assert not store.is_in_window(result_key(NOW_MS - MAX_CLOCK_SKEW_MS)), (
-        "the old format does not record which results were deleted"
-    )
+def test_new_cluster_accepts_an_opaque_key_as_its_first_request(cluster: Cluster) -> None:
+    cluster.nodes.kill(cluster.leader)
+    [follower] = [node for node in range(3) if node != cluster.leader and cluster.nodes.is_up(node)]
+    assert cluster.add(follower, APPLES, 1, UUID).value == b"1"

@@ -7,9 +7,11 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import Commit, Postpone, Task, object_key
+from quorate.services.objects.store.snapshot import FORMAT_VERSION
 from quorate.services.objects.store.store import (
     MAX_CLOCK_SKEW_MS,
     RESULT_RETENTION_MS,
@@ -18,7 +20,7 @@ from quorate.services.objects.store.store import (
     ObjectsStore,
 )
 from quorate.services.objects.store.task_index import TaskIndex
-from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, new_store, restore_store, result_key
+from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, restore_store, result_key
 
 
 def state_of(store: ObjectsStore) -> list[object]:
@@ -29,7 +31,7 @@ def state_of(store: ObjectsStore) -> list[object]:
 
 
 def test_commit_applies_only_if_its_read_set_is_unchanged() -> None:
-    store = new_store()
+    store = ObjectsStore()
     assert apply(store, Commit(((APPLES, 0), (PEARS, 0)), ((APPLES, b"10"),))) == [1]
     both = Commit(((APPLES, 1), (PEARS, 0)), ((APPLES, b"9"), (PEARS, b"1")))
     assert apply(store, both, both) == [2, Aborted(AbortReason.CONFLICT, APPLES)]
@@ -40,7 +42,7 @@ def test_commit_applies_only_if_its_read_set_is_unchanged() -> None:
 
 
 def test_duplicate_and_expired_requests_are_aborted() -> None:
-    store = new_store()
+    store = ObjectsStore()
     first = Commit((), ((APPLES, b"1"),), ((result_key(), b"told"),))
     assert apply(store, first) == [1]
     assert apply(store, first) == [Aborted(AbortReason.DUPLICATE, result_key())]
@@ -55,7 +57,7 @@ def test_duplicate_and_expired_requests_are_aborted() -> None:
 
 def test_result_limit_expires_request_ids_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_RESULTS", 3)
-    store = new_store()
+    store = ObjectsStore()
     for number in range(6):
         apply(store, Commit((), (), ((result_key(NOW_MS + number, number), b""),)), at_ms=NOW_MS + 10)
     assert len(store.results) == 3
@@ -66,7 +68,7 @@ def test_result_limit_expires_request_ids_early(monkeypatch: pytest.MonkeyPatch)
 
 def test_client_with_a_fast_clock_does_not_lock_out_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_RESULTS", 20)
-    store = new_store()
+    store = ObjectsStore()
     for number in range(50):
         for issued_ms in (NOW_MS + 3_600_000, NOW_MS + number):
             result = apply(store, Commit((), (), ((result_key(issued_ms, number), b""),)), at_ms=NOW_MS + number)
@@ -76,7 +78,7 @@ def test_client_with_a_fast_clock_does_not_lock_out_other_clients(monkeypatch: p
 
 
 def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> None:
-    store = new_store()
+    store = ObjectsStore()
     unnamed = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}"))
     old, new = (Task(TaskSpec(NOW_MS + at, "/stock/apples/rot", b"{}", name="rot"), APPLES) for at in (9, 1))
     apply(store, Commit((), tasks=(unnamed, old)), Commit((), tasks=(new,)))
@@ -101,7 +103,7 @@ def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> Non
 
 def test_invalid_command_is_aborted() -> None:
     assert (
-        new_store().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS)
+        ObjectsStore().apply([b"", b"\xc1", msgspec.msgpack.encode((3, 1))], NOW_MS)
         == [Aborted(AbortReason.INVALID_COMMAND)] * 3
     )
 
@@ -122,7 +124,7 @@ def random_commit(random: Random, store: ObjectsStore) -> Commit:
 @pytest.mark.parametrize("seed", range(20))
 def test_snapshot_captures_the_state_at_its_start(seed: int) -> None:
     random = Random(seed)
-    store = new_store()
+    store = ObjectsStore()
     for table in (store.objects, store.results, store.tasks):
         table.chunk_rows = 5
     apply(store, Commit(()))
@@ -150,7 +152,7 @@ def test_snapshot_captures_the_state_at_its_start(seed: int) -> None:
 
 def test_tasks_are_indexed_while_snapshot_chunks_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     """`finish` runs in a single step, so it must not index tasks, of which there may be millions."""
-    store, other = new_store(), new_store()
+    store, other = ObjectsStore(), ObjectsStore()
     apply(store, Commit((), tasks=tuple(Task(TaskSpec(NOW_MS, "/C/k/m", b"", name=str(n)), b"o") for n in range(9))))
     loader = other.restore()
     for chunk in store.snapshot():
@@ -164,9 +166,17 @@ def test_tasks_are_indexed_while_snapshot_chunks_are_loaded(monkeypatch: pytest.
 
 
 def test_snapshot_with_a_missing_chunk_is_rejected() -> None:
-    store = new_store()
+    store = ObjectsStore()
     apply(store, Commit((), ((APPLES, b"1"),)))
     chunks = [*store.snapshot()]
     for omitted in (0, 1):
         with pytest.raises(ValueError, match="snapshot"):
             restore_store(chunks[:omitted] + chunks[omitted + 1 :])
+
+
+@pytest.mark.parametrize("version", [1, 2, 3, FORMAT_VERSION + 1])
+def test_snapshot_of_another_version_is_refused(version: int) -> None:
+    header, *chunks = ObjectsStore().snapshot()
+    tag, _, *fields = msgspec.msgpack.decode(header)
+    with pytest.raises(UnknownFormatError, match=f"has format {version}"):
+        restore_store([msgspec.msgpack.encode((tag, version, *fields)), *chunks])

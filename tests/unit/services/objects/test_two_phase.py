@@ -9,7 +9,6 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.common.runtime.format_version import NEWEST, SHARDING_FORMAT
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.objects.store.commands import (
@@ -31,7 +30,7 @@ from quorate.services.objects.store.commands import (
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import marker_of, place_tasks, task_slot
-from tests.support.objects.store_helpers import NOW_MS, apply, new_store, restore_store, result_key
+from tests.support.objects.store_helpers import NOW_MS, apply, restore_store, result_key
 
 SHARDS = 3
 
@@ -58,7 +57,6 @@ A, B = key_on(0), key_on(1)
 def sharded_stores() -> list[ObjectsStore]:
     stores = [ObjectsStore(shard) for shard in range(SHARDS)]
     for store in stores:
-        store.cluster_format = NEWEST
         store.ownership.set_state(0, SLOT_COUNT, SlotState.NOT_OWNED)
         store.ownership.set_state(*slot_range(store.shard), SlotState.OWNED)
     return stores
@@ -149,13 +147,6 @@ def test_draining_slot_grants_no_locks_but_accepts_commits_and_decisions() -> No
     assert store.can_release(*slot_range(0))
 
 
-def test_older_format_rejects_the_new_commands() -> None:
-    store, attempt = ObjectsStore(), attempt_at(A)
-    store.cluster_format = SHARDING_FORMAT - 1
-    commands: list[Command] = [Prepare(attempt, write(A)), Resolve(b"", True), Decide(attempt), Forget(())]
-    assert reasons(store, *commands) == [AbortReason.INVALID_COMMAND] * 4
-
-
 def test_restored_shard_keeps_its_locks_and_resolves_them() -> None:
     store, attempt = sharded_stores()[1], attempt_at(A)
     apply(store, write(B), Prepare(attempt, Commit(((B, 1),), ((B, b"newer"),))))
@@ -188,16 +179,14 @@ def test_task_cannot_complete_while_its_name_or_its_owners_deletion_is_locked() 
     assert reasons(store, completion) == [None]
 
 
-@pytest.mark.parametrize("cluster_format", [SHARDING_FORMAT, NEWEST])
-def test_task_from_before_the_first_reshard_gets_a_marker_and_both_rows_move(cluster_format: int) -> None:
-    source, target = new_store(), sharded_stores()[1]
-    source.cluster_format = cluster_format
+def test_task_from_before_the_first_reshard_gets_a_marker_and_both_rows_move() -> None:
+    source, target = ObjectsStore(), sharded_stores()[1]
     apply(source, Commit((), tasks=(named_call(name_on(0), B),)))
     [old_id] = source.tasks.keys(b"", None, 9)
     source.ownership.set_state(*slot_range(1), SlotState.DRAINING)
     assert not source.can_release(*slot_range(1))
     apply(source, Sweep(0))
-    assert source.can_release(*slot_range(1)) and source.has_task(old_id) == (cluster_format == NEWEST)
+    assert source.can_release(*slot_range(1)) and source.has_task(old_id)
     without_claim = Commit(((B, 0),), ((B, b"new"),), completed_tasks=(old_id.decode(),))
     assert reasons(source, without_claim) == [AbortReason.TASK_NOT_PENDING]
     source.ownership.set_state(*slot_range(1), SlotState.NOT_OWNED)

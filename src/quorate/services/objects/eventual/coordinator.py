@@ -9,7 +9,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
@@ -125,11 +124,6 @@ class Coordinator:
     def _find_problem(self) -> Problem | None:
         if not self._is_running:
             return not_executed("this node is starting or stopping")
-        if self._host.format() < EVENTUAL_FORMAT:
-            return not_executed(
-                f"eventually consistent objects need format {EVENTUAL_FORMAT}, which the cluster adopts once it has "
-                "formed and every member is running this release (docs/operations/upgrade.md)"
-            )
         return None
 
     def _submit(self, request: Forward, on_result: Callable[[EventualResult], None]) -> None:

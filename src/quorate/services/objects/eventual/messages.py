@@ -1,4 +1,4 @@
-"""The messages about eventually consistent objects that the routers of two nodes exchange. They need format 8."""
+"""The messages about eventually consistent objects that the routers of two nodes exchange."""
 
 from __future__ import annotations
 

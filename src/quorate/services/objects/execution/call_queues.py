@@ -32,7 +32,7 @@ import msgspec
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName, is_same_caller
+from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.commits import submit_commit
@@ -44,7 +44,6 @@ from quorate.services.objects.execution.result import (
     over_quota,
     replay_cached_result,
     request_id_reused,
-    result_slot,
     session_token,
     shard_failure,
     too_large,
@@ -132,7 +131,7 @@ class QueuedCall:
 
     def join(self, other: QueuedCall) -> None:
         """Merge a duplicate into this pending request, or reject it if it uses the same id for a different call."""
-        if self._content() != other._content() or not is_same_caller(self.call.caller, other.call.caller):
+        if self._content() != other._content() or self.call.caller != other.call.caller:
             other.respond(request_id_reused())
             return
         if other.caller == self.caller:
@@ -510,7 +509,7 @@ class CallQueues:
         batch.results = response.results
         if response.state is not None:
             batch.changed_result = response
-        command = _build_commit(batch, response.state, result_slot(self._store, batch.queue.target.key))
+        command = _build_commit(batch, response.state, key_slot(batch.queue.target.key))
         if command is None:
             self._group.read_index(partial(self._on_read_index, batch))
         elif not self._quota.rejects(command):

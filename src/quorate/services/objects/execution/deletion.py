@@ -17,7 +17,6 @@ from quorate.services.objects.execution.result import (
     locked_reason,
     outcome_unknown,
     replay_cached_result,
-    result_slot,
     session_token,
     too_old,
     unavailable,
@@ -70,16 +69,15 @@ async def delete_object(
                     continue
                 revision, _ = store.objects.get(key) or (0, None)
                 existed = b"true" if revision else b"false"
-                stored_slot = result_slot(store, target.key)
                 encoded_result = msgspec.msgpack.encode(
-                    CachedResult(existed, None, fingerprint, slot=stored_slot, caller=call.caller)
+                    CachedResult(existed, None, fingerprint, slot=slot, caller=call.caller)
                 )
                 command = Commit(
                     ((key, revision),),
                     ((key, None),),
                     ((result_key, encoded_result),),
                     deleted=(key,),
-                    slot=stored_slot,
+                    slot=slot,
                 )
                 waiter = FutureWaiter()
                 was_in_doubt, in_doubt = in_doubt, True

@@ -11,10 +11,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
-from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem, is_same_caller
+from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
-from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel, Group
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
@@ -64,11 +62,6 @@ def session_token(store: ObjectsStore, group: Group) -> SessionToken:
     return SessionToken(store.ownership.version, ((store.shard, group.session_token()),))
 
 
-def result_slot(store: ObjectsStore, key: str) -> int | None:
-    """Return the slot to record with the result of a call or deletion, or None if the format has no slots yet."""
-    return key_slot(key) if store.cluster_format >= SHARDING_FORMAT else None
-
-
 def is_retryable(problem: Problem) -> bool:
     """Return whether to retry a task that failed with this problem, because fixed or newer code may succeed."""
     return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN_TARGET
@@ -94,7 +87,7 @@ async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
 def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int, caller: str | None) -> RequestResult:
     """Return the cached result for a retry, or an error if the id was used for a different request or caller."""
     cached = msgspec.msgpack.decode(data, type=CachedResult)
-    if cached.fingerprint != fingerprint or not is_same_caller(cached.caller, caller):
+    if cached.fingerprint != fingerprint or cached.caller != caller:
         return request_id_reused()
     return RequestResult(cached.value, cached.problem, token if cached.token is None else token.merge(cached.token))
 
@@ -184,22 +177,6 @@ def key_cache_full() -> RequestResult:
         "or raise objects.idempotency_cache_bytes, or lower objects.idempotency_retention_s"
     )
     return _error_result("unavailable", "IdempotencyCacheFull", message)
-
-
-def upgrade_incomplete() -> RequestResult:
-    message = (
-        "this attempt was not executed: opaque idempotency keys need format 4, which the cluster adopts once every "
-        "member is running the newer release; finish the upgrade (docs/operations/upgrade.md), or use a timestamped key"
-    )
-    return _error_result("unavailable", "UpgradeIncomplete", message)
-
-
-def tasks_need_upgrade() -> RequestResult:
-    message = (
-        "not executed: listing, retrying and cancelling tasks needs format 9, which the cluster adopts once every "
-        "member is running the newer release; finish the upgrade (docs/operations/upgrade.md)"
-    )
-    return _error_result("unavailable", "UpgradeIncomplete", message)
 
 
 def outcome_unknown() -> RequestResult:

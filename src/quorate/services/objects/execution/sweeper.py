@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from quorate.services.api import Group, RejectReason
-from quorate.services.objects.store.commands import SWEEP_FORMAT, Sweep
+from quorate.services.objects.store.commands import Sweep
 from quorate.services.objects.store.store import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, ApplyResult, ObjectsStore
 
 MAX_AHEAD_MS: Final = RESULT_RETENTION_MS // 2
@@ -30,10 +30,10 @@ class Sweeper:
 
     def tick(self) -> None:
         """Propose a `Sweep` if the store has cleanup to do or its time needs to be corrected."""
-        if self._is_in_flight or not self._is_leader() or self._group.format() < SWEEP_FORMAT:
+        if self._is_in_flight or not self._is_leader():
             return
         store, wall_ms = self._store, self._group.wall_ms()
-        ahead_ms = store.time_ms - store.next_free_ms(wall_ms)
+        ahead_ms = store.time_ms - store.evicted.next_free_ms(wall_ms)
         sets_time = ahead_ms > MAX_AHEAD_MS or (store.log_time_ms > wall_ms and ahead_ms < -MAX_BEHIND_MS)
         expire_before_ms = wall_ms - self._retention_ms
         if sets_time or store.needs_sweep(expire_before_ms):

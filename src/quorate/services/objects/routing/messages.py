@@ -1,7 +1,7 @@
 """The messages between the routers of two nodes.
 
 Delivery is at most once (`RouterHost.send_message`), so the sender retries. All messages other than `ForwardRequest`
-and `ForwardResponse` need format 7, and are sent only once the service is sharded.
+and `ForwardResponse` are sent only once the service is sharded.
 
 To add a request between shards, define it and its response with unused tags, add them to `RequestBody` and
 `ResponseBody`, and register a handler in `ObjectsRouter`.
@@ -152,7 +152,7 @@ class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
 
 
 class ScanTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=103):
-    """Asks any replica for its tasks with ids in [start, end). The response is `ScannedTasks`. It needs format 9."""
+    """Asks any replica for its tasks with ids in [start, end). The response is `ScannedTasks`."""
 
     start: bytes
     end: bytes

@@ -20,11 +20,6 @@ TIMESTAMP_BYTES: Final = 6
 _MAX_TIMESTAMP_MS: Final = (1 << 8 * TIMESTAMP_BYTES) - 1
 OPAQUE_PREFIX: Final = b"\xff" * TIMESTAMP_BYTES
 """Prefix of the result keys of opaque request ids. They sort after all timestamped ones."""
-SWEEP_FORMAT: Final = 4
-"""The cluster format that adds `Sweep`, `EnableOutbound`, `Commit.deleted`, `TaskSpec.is_timer` and opaque request ids.
-
-Until the cluster adopts it, the store rejects or ignores these exactly as an older release would.
-"""
 
 Slot: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=SLOT_COUNT)]
 _Counter: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -85,7 +80,7 @@ class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nonce: int = 0
     """A random number that distinguishes the executions of a transaction, which may run several times."""
     slot: Slot | None = None
-    """The slot with which the result moves. It is None in results of older releases, which every shard must keep."""
+    """The slot with which the result moves. It is None in a merged result, which every shard must keep."""
     token: SessionToken | None = None
     """The session token of the participants, if the result is that of a two-phase commit."""
     caller: str | None = None
@@ -132,7 +127,7 @@ class TaskFailure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredTask(Task, frozen=True, array_like=True, gc=False):
-    """A row of the tasks table. `Task` lacks the extra field, because prepared commits must keep their encoding."""
+    """A row of the tasks table, which adds the latest failure to the `Task` that a commit scheduled."""
 
     failure: TaskFailure | None = None
 
@@ -226,7 +221,7 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     is_failure: bool = True
     """If False, the attempt is not counted, because it only lacked another shard."""
     failure: TaskFailure | None = None
-    """Replaces the task's latest failure. It is ignored before format 9."""
+    """Replaces the task's latest failure."""
 
 
 class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):

@@ -17,9 +17,9 @@ an object never has the same revision twice.
 Rows in slots that are not owned stay in the ordinary tables, and every reader checks ownership. A shard adopts nothing
 until it has purged, so a slot that returns never meets its old rows.
 
-A result without a slot is copied to the target and never purged. Older releases wrote such results. They also arise
-when two shards have each accepted the same request id for different slots: only one result can be kept, and it must
-prevent both requests from running again, wherever their slots go, until the later retention has ended.
+A result without a slot is copied to the target and never purged. Such a result arises when two shards have each
+accepted the same request id for different slots: only one result can be kept, and it must prevent both requests from
+running again, wherever their slots go, until the later retention has ended.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def decision_row_slot(data: bytes) -> int:
 
 def merge_results(present: bytes, adopted: bytes) -> bytes:
     """Return the result without a slot that replaces two different results with the same request id."""
-    # A result with a slot is newer than one from an older release.
+    # A result with a slot is newer than one that was already merged.
     for data in (present, adopted):
         if cached_result_slot(data) is not None:
             return msgspec.msgpack.encode(msgspec.structs.replace(_decode_result(data), slot=None))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from types import MappingProxyType
 from typing import Final
 
 import msgspec
@@ -13,11 +12,8 @@ from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.ownership import StateRange
 
-FORMAT_VERSION: Final = 3
-TABLE_COUNTS: Final = MappingProxyType({1: 3, 2: 5, 3: 8})
-"""The number of tables in each format version."""
-_HEADER_FIELD_COUNTS: Final = MappingProxyType({1: 5, 2: 9})
-"""The number of header fields in the older format versions, whose readers reject any others."""
+FORMAT_VERSION: Final = 4
+TABLE_COUNT: Final = 8
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -33,17 +29,17 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
     horizon_ms: int
     row_counts: tuple[int, ...]
     """The number of rows in each table."""
-    log_time_ms: int | None = None
-    evicted: tuple[tuple[int, int], ...] | None = None
-    opaque_bytes: int = 0
-    outbound_paused: bool = False
-    outbound_resumed: bool = False
-    clock_ms: int = 0
-    shard: int = 0
-    slots: tuple[StateRange, ...] | None = None
-    """`Ownership.ranges`. It is None in older format versions, whose store owns all slots."""
-    ownership_version: int = 0
-    released: SlotMove | None = None
+    log_time_ms: int
+    evicted: tuple[tuple[int, int], ...]
+    opaque_bytes: int
+    outbound_paused: bool
+    outbound_resumed: bool
+    clock_ms: int
+    shard: int
+    slots: tuple[StateRange, ...]
+    """`Ownership.ranges`."""
+    ownership_version: int
+    released: SlotMove | None
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
@@ -76,8 +72,7 @@ class SnapshotWriter:
 
     def _encode_chunks(self, header: SnapshotHeader) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        fields = msgspec.structs.astuple(header)[: _HEADER_FIELD_COUNTS.get(header.format_version)]
-        yield encode((SnapshotHeader.__struct_config__.tag, *fields))
+        yield encode(header)
         for table_index, table in enumerate(self._tables):
             for rows in table.snapshot():
                 yield encode(RowChunk(rows, table_index))
@@ -92,13 +87,10 @@ class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
         on_rows: Mapping[int, Callable[[Rows], None]],
     ) -> None:
         """`on_rows` maps a table index to a callback that receives the table's rows as they arrive."""
-        super().__init__("the objects snapshot", SnapshotHeader, RowChunk, *TABLE_COUNTS)
+        super().__init__("the objects snapshot", SnapshotHeader, RowChunk, FORMAT_VERSION)
         self._install = install
         self._on_rows = on_rows
-        self._tables: tuple[Table, ...] = ()
-
-    def load_header(self, header: SnapshotHeader) -> None:
-        self._tables = tuple(Table() for _ in header.row_counts)
+        self._tables = tuple(Table() for _ in range(TABLE_COUNT))
 
     def load_chunk(self, header: SnapshotHeader, chunk: RowChunk) -> None:
         if not 0 <= chunk.table < len(self._tables):
@@ -113,5 +105,4 @@ class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
         row_counts = tuple(map(len, self._tables))
         if row_counts != header.row_counts:
             raise ValueError(f"snapshot: expected {header}, found {row_counts} rows")
-        missing = range(len(row_counts), TABLE_COUNTS[FORMAT_VERSION])
-        self._install(header, (*self._tables, *(Table() for _ in missing)))
+        self._install(header, self._tables)

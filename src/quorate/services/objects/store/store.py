@@ -31,14 +31,12 @@ from zlib import crc32
 import msgspec
 
 from quorate.common.runtime import format_version
-from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT, SHARDING_FORMAT
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import (
     CHECKSUM_BYTES,
     OPAQUE_PREFIX,
-    SWEEP_FORMAT,
     TIMESTAMP_BYTES,
     Adopt,
     Attempt,
@@ -72,7 +70,6 @@ from quorate.services.objects.store.ownership import Ownership, SlotState
 from quorate.services.objects.store.slot_moves import cached_result_slot, is_valid, merge_results
 from quorate.services.objects.store.snapshot import (
     FORMAT_VERSION,
-    TABLE_COUNTS,
     SnapshotHeader,
     SnapshotLoader,
     SnapshotWriter,
@@ -177,14 +174,11 @@ class ObjectsStore:
         """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index`."""
         self.opaque_bytes = 0
         """Total size of the results with opaque ids."""
-        self.evicted: EvictedRanges | None = None
-        """None until the first `Sweep`, because older snapshots lack it and all replicas must start recording evictions
-        at the same log index.
-        """
+        self.evicted = EvictedRanges()
         self.outbound_paused = False
         """Set by a restore. No outbound HTTP request is sent until an `EnableOutbound`."""
         self.outbound_resumed = False
-        """Whether an `EnableOutbound` was applied since the last restore, in a format with shards."""
+        """Whether an `EnableOutbound` was applied since the last restore."""
         self.locks: Final = LockTable()
         self.prepared = PreparedTransactions(self.locks, Table())
         self.decisions = Decisions()
@@ -205,10 +199,9 @@ class ObjectsStore:
         """
         if time_ms != self.log_time_ms:
             self.log_time_ms = time_ms
-            self.time_ms = self.next_free_ms(time_ms)
+            self.time_ms = self.evicted.next_free_ms(time_ms)
             self._raise_horizon(time_ms - RESULT_RETENTION_MS)
-        if time_ms > self.clock_ms or self.cluster_format < SHARDING_FORMAT:
-            self.clock_ms = time_ms
+            self.clock_ms = max(self.clock_ms, time_ms)
         future_limit_key = self._future_limit_key()
         count_before = len(self.results)
         outcomes: list[ApplyResult] = []
@@ -222,16 +215,12 @@ class ObjectsStore:
                 outcomes.append(self._commit(command, future_limit_key))
             elif isinstance(command, Postpone):
                 outcomes.append(self._postpone(command))
-            elif self.cluster_format < SWEEP_FORMAT:
-                outcomes.append(Aborted(AbortReason.INVALID_COMMAND))
             elif isinstance(command, Sweep):
                 outcomes.append(self._sweep(command))
                 future_limit_key = self._future_limit_key()
             elif isinstance(command, EnableOutbound):
-                self.outbound_paused, self.outbound_resumed = False, self.cluster_format >= SHARDING_FORMAT
+                self.outbound_paused, self.outbound_resumed = False, True
                 outcomes.append(self.revision)
-            elif self.cluster_format < SHARDING_FORMAT:
-                outcomes.append(Aborted(AbortReason.INVALID_COMMAND))
             elif isinstance(command, Drain | Release | Adopt | Purge):
                 outcomes.append(self._apply_move(command))
                 future_limit_key = self._future_limit_key()
@@ -266,7 +255,7 @@ class ObjectsStore:
         """Validate and apply a commit. Timestamped result keys from `future_limit_key` upwards are rejected."""
         if self.ownership.is_sharded:
             commit = _with_placed_tasks(commit)
-        if commit.attempt is not None and self.cluster_format >= SHARDING_FORMAT:
+        if commit.attempt is not None:
             return self._commit_as_primary(commit, commit.attempt, future_limit_key)
         return self._check_request(commit, future_limit_key) or self._check_data(commit) or self._write(commit)
 
@@ -278,9 +267,7 @@ class ObjectsStore:
         for key, _ in commit.results:
             if results.get(key) is not None:
                 return Aborted(AbortReason.DUPLICATE, key)
-            if not self.is_in_window(key) or (
-                key >= future_limit_key and (key < OPAQUE_PREFIX or self.cluster_format < SWEEP_FORMAT)
-            ):
+            if not self.is_in_window(key) or future_limit_key <= key < OPAQUE_PREFIX:
                 return Aborted(AbortReason.TOO_OLD, key)
         for task_id in commit.completed_tasks:
             key = task_id.encode()
@@ -329,7 +316,7 @@ class ObjectsStore:
         for task_id in commit.completed_tasks:
             self._remove_task(task_id.encode())
         budget = SWEEP_BATCH_SIZE
-        for key in commit.deleted if self.cluster_format >= SWEEP_FORMAT else ():
+        for key in commit.deleted:
             budget -= self._cancel_tasks(key, revision, budget)
         for index, task in enumerate(commit.tasks):
             self._add_task(task, task_key(self.time_ms, revision, index, self.shard))
@@ -410,9 +397,8 @@ class ObjectsStore:
 
     def _sweep(self, command: Sweep) -> ApplyResult:
         """Set the time if requested, and remove one batch each of cancelled tasks and expired results."""
-        self.evicted = self._evicted_so_far()
         if command.time_ms is not None:
-            self.time_ms = self.next_free_ms(command.time_ms)
+            self.time_ms = self.evicted.next_free_ms(command.time_ms)
             self.horizon_ms = max(command.time_ms - RESULT_RETENTION_MS, 0)
             self._horizon_key = time_prefix(self.horizon_ms)
         budget = SWEEP_BATCH_SIZE
@@ -432,10 +418,6 @@ class ObjectsStore:
         if self.ownership.is_sharded:
             self._add_markers()
         return self.revision
-
-    def _evicted_so_far(self) -> EvictedRanges:
-        """Return `evicted`, or its initial value if evictions are not being recorded yet."""
-        return self.evicted or EvictedRanges([(0, self.horizon_ms)] if self.revision else [])
 
     def _expire_opaque_result(self, index_key: bytes) -> None:
         key = index_key[TIMESTAMP_BYTES:]
@@ -460,18 +442,14 @@ class ObjectsStore:
     def _add_markers(self) -> None:
         """Give markers to a batch of the tasks that were scheduled before the store was sharded.
 
-        A task keeps its id, with which users retry or cancel it. Older formats replace it, which gives it a new id.
+        A task keeps its id, with which users retry or cancel it.
         """
         keys = self._task_index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
         rows: list[Task] = []
         for key in keys:
-            if (task := self.find_task(key)) is None:
-                continue
-            if self.cluster_format >= DEAD_LETTER_FORMAT:
+            if (task := self.find_task(key)) is not None:
                 self._update_task(key, task, msgspec.structs.replace(task, role=TaskRole.MARKED))
                 rows.append(marker_of(task))
-            else:
-                rows += place_tasks([task], None)
         if rows:
             self._write(Commit((), tasks=tuple(rows)))
 
@@ -483,15 +461,12 @@ class ObjectsStore:
         if not self.ownership.owns_all and not self.ownership.owns(slot := task_slot(task)):
             return Aborted(AbortReason.WRONG_SHARD, key, slot)
         spec = msgspec.structs.replace(task.spec, due_ms=command.due_ms)
-        is_failure = command.is_failure or self.cluster_format < SHARDING_FORMAT
-        failure = (command.failure or task.failure) if self.cluster_format >= DEAD_LETTER_FORMAT else None
-        postponed = msgspec.structs.replace(task, spec=spec, attempts=task.attempts + is_failure, failure=failure)
+        attempts, failure = task.attempts + command.is_failure, command.failure or task.failure
+        postponed = msgspec.structs.replace(task, spec=spec, attempts=attempts, failure=failure)
         return self._update_task(key, task, postponed)
 
     def _change_task(self, command: TaskCommand) -> ApplyResult:
         """Retry or cancel a task. Locks do not matter, because `Resolve` looks up the tasks that it replaces."""
-        if self.cluster_format < DEAD_LETTER_FORMAT:
-            return Aborted(AbortReason.INVALID_COMMAND)
         key = command.task_id.encode()
         task = self.find_task(key)
         if task is None or task.role is TaskRole.MARKER:
@@ -511,7 +486,7 @@ class ObjectsStore:
     def _update_task(self, key: bytes, old: StoredTask, new: StoredTask) -> int:
         self.revision += 1
         self._task_index.remove(old, key)
-        self.tasks.put(key, self.revision, _encode_task(new))
+        self.tasks.put(key, self.revision, msgspec.msgpack.encode(new))
         self._task_index.add(new, key)
         return self.revision
 
@@ -520,9 +495,7 @@ class ObjectsStore:
             self._remove_task(replaced)
         if not task.spec.url:
             return
-        if task.spec.is_timer and self.cluster_format < SWEEP_FORMAT:
-            task = msgspec.structs.replace(task, spec=msgspec.structs.replace(task.spec, is_timer=False))
-        self.tasks.put(key, self.revision, _encode_task(task))
+        self.tasks.put(key, self.revision, msgspec.msgpack.encode(task))
         self._task_index.add(task, key)
 
     def _remove_task(self, key: bytes) -> None:
@@ -552,7 +525,7 @@ class ObjectsStore:
         """Delete results with timestamped ids, given their sorted keys."""
         for key in keys:
             self.results.delete(key)
-        if keys and self.evicted is not None:
+        if keys:
             self.evicted.add_keys(keys)
 
     # --- slot moves (see `slot_moves`) -------------------------------------------------------
@@ -591,11 +564,10 @@ class ObjectsStore:
 
     def source_state(self) -> SourceState:
         """Return the state for the last `Adopt`. It must not be older than any part, because results are evicted."""
-        evicted = tuple(self._evicted_so_far().ranges)
+        evicted = tuple(self.evicted.ranges)
         return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused)
 
     def _adopt(self, part: Adopt) -> int:
-        self.evicted = evicted = self._evicted_so_far()
         for row in part.objects:
             self.objects.put(*row)
         for key, revision, data in part.results:
@@ -607,8 +579,8 @@ class ObjectsStore:
             self.revision = max(self.revision, source.revision)
             self.clock_ms = max(self.clock_ms, source.clock_ms)
             for start_ms, end_ms in source.evicted:
-                evicted.add(start_ms, end_ms)
-            self.time_ms = self.next_free_ms(self.time_ms)
+                self.evicted.add(start_ms, end_ms)
+            self.time_ms = self.evicted.next_free_ms(self.time_ms)
             self.inherit_outbound_pause(source.outbound_paused)
             self.ownership.set_state(part.move.start, part.move.end, SlotState.OWNED)
             self.ownership.version = part.move.version
@@ -700,20 +672,16 @@ class ObjectsStore:
 
     def is_in_window(self, result_key: bytes) -> bool:
         """Return whether the request is so recent that its result, if it had one, would still be cached."""
-        if self.evicted is not None and self.evicted.end_ms > self.horizon_ms:
+        if self.evicted.end_ms > self.horizon_ms:
             time_ms = key_timestamp_ms(result_key)
             if self.evicted.next_free_ms(time_ms) != time_ms:
                 return False
         return result_key >= self._horizon_key
 
-    def next_free_ms(self, time_ms: int) -> int:
-        """Return the earliest time at or after `time_ms` that is outside the timestamp ranges of evicted results."""
-        return time_ms if self.evicted is None else self.evicted.next_free_ms(time_ms)
-
     def needs_sweep(self, expire_before_ms: int) -> bool:
         """Return whether a `Sweep` with this cutoff has work to do."""
         future_key = time_prefix(self.time_ms + MAX_CLOCK_SKEW_MS)
-        return self.evicted is None or bool(
+        return bool(
             len(self.deletions)
             or (self.ownership.is_sharded and len(self._task_index.unmarked))
             or self.decisions.has_expired(self.clock_ms)
@@ -724,7 +692,7 @@ class ObjectsStore:
 
     def valid_timestamp_ms(self, wall_ms: int = 0) -> int:
         """Return a timestamp that the store will accept in a new request id. `wall_ms` is the caller's current time."""
-        return self.next_free_ms(max(self.time_ms, self.horizon_ms, wall_ms))
+        return self.evicted.next_free_ms(max(self.time_ms, self.horizon_ms, wall_ms))
 
     def get_task(self, key: bytes) -> StoredTask | None:
         """Return a pending task, or None if it is done, replaced, cancelled or a dead letter."""
@@ -779,22 +747,13 @@ class ObjectsStore:
         two_phase = self.prepared.table, self.decisions.table
         return self.objects, self.results, self.tasks, self.deletions, self.opaque_index, *two_phase, self.renewals
 
-    def _snapshot_version(self) -> int:
-        if self.cluster_format >= SHARDING_FORMAT or self.shard != FIRST_SHARD:
-            return FORMAT_VERSION
-        return 2 if self.cluster_format >= SWEEP_FORMAT else 1
-
-    def _tables_in_format(self) -> tuple[Table, ...]:
-        """Return the tables that every member knows. The others are empty."""
-        return self._tables()[: TABLE_COUNTS[self._snapshot_version()]]
-
     def snapshot(self) -> SnapshotWriter:
         """Begin a snapshot of the current state. Only one may be open at a time, so exhaust or close it."""
-        tables = self._tables_in_format()
+        tables = self._tables()
         row_counts = tuple(map(len, tables))
-        evicted = None if self.evicted is None else tuple(self.evicted.ranges)
+        evicted = tuple(self.evicted.ranges)
         header = SnapshotHeader(
-            self._snapshot_version(),
+            FORMAT_VERSION,
             self.revision,
             self.time_ms,
             self.horizon_ms,
@@ -825,11 +784,10 @@ class ObjectsStore:
         self.locks.clear()
         self.prepared, self.decisions = PreparedTransactions(self.locks, prepared), decisions
         self.shard = header.shard
-        slots = _ALL_SLOTS if header.slots is None else header.slots
-        self.ownership = Ownership(slots, header.ownership_version, header.released)
-        self.log_time_ms = header.time_ms if header.log_time_ms is None else header.log_time_ms
-        self.clock_ms = max(header.clock_ms, self.log_time_ms)
-        self.evicted = None if header.evicted is None else EvictedRanges(header.evicted)
+        self.ownership = Ownership(header.slots, header.ownership_version, header.released)
+        self.log_time_ms = header.log_time_ms
+        self.clock_ms = header.clock_ms
+        self.evicted = EvictedRanges(header.evicted)
         self.opaque_bytes = header.opaque_bytes
         self.outbound_paused, self.outbound_resumed = header.outbound_paused, header.outbound_resumed
         self.revision, self.time_ms, self.horizon_ms = header.revision, header.time_ms, header.horizon_ms
@@ -854,7 +812,7 @@ class ObjectsStore:
                 self.objects.put(key, self.revision, row[1])
 
     def checksum_parts(self) -> Iterator[bytes]:
-        for table_index, table in enumerate(self._tables_in_format()):
+        for table_index, table in enumerate(self._tables()):
             for start, end in table.ranges():
                 yield msgspec.msgpack.encode((table_index, start, end))
 
@@ -884,16 +842,3 @@ class ObjectsStore:
 
 def _with_placed_tasks(commit: Commit) -> Commit:
     return msgspec.structs.replace(commit, tasks=place_tasks(commit.tasks, commit.slot)) if commit.tasks else commit
-
-
-def _encode_task(task: Task) -> bytes:
-    """Encode a task's row. Newer fields are omitted when they have their defaults, as in older snapshots.
-
-    Otherwise a replica that replays an older log and one that loads an older snapshot would have different checksums.
-    """
-    if isinstance(task, StoredTask) and task.failure is not None:
-        return msgspec.msgpack.encode(task)
-    if task.slot is not None or task.role is not TaskRole.PLAIN:
-        return msgspec.msgpack.encode((task.spec, task.origin, task.attempts, task.slot, task.role))
-    spec = msgspec.structs.astuple(task.spec)
-    return msgspec.msgpack.encode((spec if task.spec.is_timer else spec[:-1], task.origin, task.attempts))

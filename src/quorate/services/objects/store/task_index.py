@@ -151,7 +151,7 @@ def task_slot(task: Task) -> int:
         return key_slot(task.spec.name)
     if (owner := task.spec.owner(None)) is not None:
         return key_slot(owner.key)
-    return key_slot(task.spec.url) if task.slot is None else task.slot  # Older releases recorded no slot.
+    return key_slot(task.spec.url) if task.slot is None else task.slot  # An unsharded store records no slot.
 
 
 def place_tasks(tasks: Iterable[Task], primary_slot: int | None) -> tuple[Task, ...]:

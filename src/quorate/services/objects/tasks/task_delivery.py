@@ -22,7 +22,6 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
@@ -208,7 +207,7 @@ class TaskDelivery:
             if (problem := result.problem) is not None and is_retryable(problem):
                 return TaskOutcome(TaskStatus.FAILED, problem)
             reads = ((key, 0 if row is None else row[0]),)
-            if problem is not None and self._group.format() >= DEAD_LETTER_FORMAT:
+            if problem is not None:
                 # The task and its marker remain. This commit only confirms that the error came from the current state.
                 is_current = isinstance(await self._replica.submit(_encode(Commit(reads, slot=slot)), term), int)
                 return TaskOutcome(TaskStatus.FAILED, problem) if is_current else TaskOutcome(TaskStatus.RETRY)
@@ -219,7 +218,7 @@ class TaskDelivery:
             applied = await self._replica.submit(_encode(wrap(effects)), term, len(effects.tasks))
         finally:
             lock.release()
-        return TaskOutcome(TaskStatus.DONE, problem) if isinstance(applied, int) else TaskOutcome(TaskStatus.RETRY)
+        return TaskOutcome(TaskStatus.DONE if isinstance(applied, int) else TaskStatus.RETRY)
 
     async def _confirm_absent(self, claim: Task) -> TaskOutcome:
         """Confirm that a marker was removed, and is not about to be added by a transaction that is unresolved here."""

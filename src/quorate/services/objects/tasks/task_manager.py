@@ -20,7 +20,6 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Catalogue, Problem
 from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState, redact_url
 from quorate.services.objects.execution.result import (
@@ -29,7 +28,6 @@ from quorate.services.objects.execution.result import (
     no_quorum_reason,
     object_path,
     shard_failure,
-    tasks_need_upgrade,
 )
 from quorate.services.objects.routing.listing import MAX_PAGE_SIZE, KeyLister, ScanFailed
 from quorate.services.objects.routing.locator import LocalShard, ShardLocator
@@ -44,7 +42,6 @@ from quorate.services.objects.store.commands import (
     parse_object_key,
 )
 from quorate.services.objects.store.task_index import is_dead_letter, task_slot
-from quorate.services.sharded import RouterHost
 
 MAX_BODY_BYTES: Final = 4 << 10
 MAX_SCAN_ROWS: Final = 200
@@ -122,8 +119,7 @@ OPERATOR_ACCESS: Final = TaskAccess(None)
 class TaskManager:
     """Serves one node's requests to list, retry and cancel tasks, and the scans of its replicas."""
 
-    def __init__(self, host: RouterHost, locator: ShardLocator, client: ShardClient, lister: KeyLister) -> None:
-        self._host: Final = host
+    def __init__(self, locator: ShardLocator, client: ShardClient, lister: KeyLister) -> None:
         self._locator: Final = locator
         self._client: Final = client
         self._lister: Final = lister
@@ -194,8 +190,6 @@ class TaskManager:
     ) -> tuple[dict[bytes, StoredTask], bytes | None]:
         """Return the first tasks of a range in order, and the last id that they cover, or None if they cover it all."""
         try:
-            if self._host.format() < DEAD_LETTER_FORMAT:
-                raise ScanFailed(tasks_need_upgrade())
             responses = await self._lister.ask_owners(request, deadline_s)
         except ScanFailed as failure:
             raise TaskRequestError(_as_unknown(failure.result) if in_doubt else failure.result.problem) from None

@@ -25,7 +25,6 @@ from urllib.parse import unquote
 
 import msgspec
 
-from quorate.common.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.objects.protocol.messages import (
     UNKNOWN_TARGET,
     BatchResult,
@@ -45,7 +44,6 @@ from quorate.services.objects.execution.call_queues import CallQueues, QueuedCal
 from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_rejection, is_retryable
 from quorate.services.objects.routing.messages import TaskStatus
 from quorate.services.objects.store.commands import (
-    SWEEP_FORMAT,
     Commit,
     EnableOutbound,
     Postpone,
@@ -216,8 +214,6 @@ class TaskScheduler:
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests after a restore. See `quorate.services.api.OutboundResumer`."""
-        if self._group.format() < SWEEP_FORMAT:
-            return True  # only a restore pauses requests, and it also raises the format
         loop = asyncio.get_running_loop()
         finished: asyncio.Future[None] = loop.create_future()
         waiter = _CommandWaiter(lambda: None if finished.done() else finished.set_result(None))
@@ -296,7 +292,7 @@ class TaskScheduler:
                 return
             if is_retryable(problem):
                 is_mismatch = problem.code == "invalid" or problem.name == UNKNOWN_TARGET
-                limit = MAX_MISMATCH_ATTEMPTS if is_mismatch and self._keeps_dead_letters() else MAX_ATTEMPTS
+                limit = MAX_MISMATCH_ATTEMPTS if is_mismatch else MAX_ATTEMPTS
                 self._retry_or_abandon(key, task, f"{problem.name}: {problem.message}", limit)
                 return
             if is_rejection(problem):
@@ -355,18 +351,11 @@ class TaskScheduler:
     def _abandon(self, key: bytes, task: Task, reason: str) -> None:
         """Fail a task permanently. Clients can read `reason`, so it must not contain secrets."""
         self.failed_count += 1
-        if not self._keeps_dead_letters():
-            _log.error("giving up on task %s: %s", redact_url(task.spec.url), reason)
-            self._submit(key, Commit((), completed_tasks=(key.decode(),)))
-            return
         _log.error(
             "giving up on task %s, which becomes dead letter %s: %s", redact_url(task.spec.url), key.decode(), reason
         )
         failure = TaskFailure(reason[:MAX_ERROR_CHARS], self._group.wall_ms(), is_permanent=True)
         self._submit(key, Postpone(key.decode(), failure.time_ms, failure=failure))
-
-    def _keeps_dead_letters(self) -> bool:
-        return self._group.format() >= DEAD_LETTER_FORMAT
 
     def _submit(self, key: bytes, command: Commit | Postpone) -> None:
         waiter: _CommandWaiter = _CommandWaiter(lambda: self._release(key, waiter.was_applied))

@@ -21,7 +21,6 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ObjectName, TransactionResult
@@ -401,13 +400,12 @@ class TransactionExecutor:
         """Commit an attempt, on this shard alone or across shards."""
         await self._wait_for_leader()
         attempt.validate()
-        slot = txn.slot if self._store.cluster_format >= SHARDING_FORMAT else None
         cached = CachedResult(
             response.value,
             response.problem,
             txn.fingerprint(),
             self._group.random.randrange(0, 1 << 32),
-            slot,
+            txn.slot,
             caller=txn.caller,
         )
         command = Commit(
@@ -417,7 +415,7 @@ class TransactionExecutor:
             tuple(Task(spec, object_key(spec.origin) if spec.origin else b"") for spec in response.tasks),
             (txn.task_id.decode(),) if txn.task_id and response.problem is None else (),
             tuple(object_key(write.target) for write in response.writes if write.was_deleted),
-            slot,
+            txn.slot,
         )
         parts: Mapping[ShardId, Commit] = {}
         if not self._store.ownership.owns_all:

@@ -7,8 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, TypeAlias
 
-from msgspec.structs import replace
-
 from quorate.objects.protocol.messages import (
     BatchResult,
     Call,
@@ -21,7 +19,6 @@ from quorate.objects.protocol.messages import (
     ReadObject,
     ToWorker,
     TransactionResult,
-    without_shared_positions,
 )
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.common.table import Row
@@ -35,9 +32,7 @@ MAX_CACHE_ENTRIES: Final = 10_000
 class WorkerClient:
     """Sends work to the worker that runs a node's user code, routes the responses and tracks its cached states."""
 
-    def __init__(self, worker: Worker, cluster_format: Callable[[], int]) -> None:
-        """`cluster_format` returns the current `Group.format`. States from the worker are converted to that format."""
-        self._cluster_format: Final = cluster_format
+    def __init__(self, worker: Worker) -> None:
         self.catalogue: Catalogue | None = None
         """None until the worker has loaded the code. Earlier work is not sent, and its handlers receive None after the
         load.
@@ -91,7 +86,7 @@ class WorkerClient:
         if handler is not None:
             if not isinstance(message, ReadObject):
                 del self._handlers[message.work_id]
-            handler(message if self._cluster_format() >= 4 else _to_format_3(message))
+            handler(message)
 
     # --- method calls ------------------------------------------------------------------------------------
 
@@ -144,17 +139,3 @@ class WorkerClient:
         # Later work for the same object replaces that state, so sending its tag would only cost a round trip.
         if result.cache_tag and entry is not None and entry[0] == result.work_id:
             self._cache_entries[target] = (result.work_id, revision, result.cache_tag)
-
-
-def _to_format_3(
-    message: BatchResult | ReadObject | TransactionResult | OutboundResult,
-) -> BatchResult | ReadObject | TransactionResult | OutboundResult:
-    """Return the message with its states in cluster format 3, which the workers of the previous release can read."""
-    if isinstance(message, BatchResult) and message.state:
-        return replace(message, state=without_shared_positions(message.state))
-    if isinstance(message, TransactionResult):
-        writes = [
-            replace(write, state=write.state and without_shared_positions(write.state)) for write in message.writes
-        ]
-        return replace(message, writes=tuple(writes))
-    return message

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
 from functools import partial
 
@@ -11,7 +10,6 @@ import msgspec
 import pytest
 
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import MoveObstacle
@@ -23,10 +21,8 @@ from quorate.services.objects.store.commands import (
     Prepare,
     Resolve,
     Task,
-    make_result_key,
     object_key,
 )
-from quorate.services.objects.store.slot_moves import cached_result_slot
 from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
@@ -183,27 +179,15 @@ def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstac
     assert counts(cluster, MOVING[:1]) == [1]
 
 
-def test_data_of_format_6_is_resharded() -> None:
-    local_identity = PeerAdmission.local_identity
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            PeerAdmission, "local_identity", lambda self: dataclasses.replace(local_identity(self), formats=(3, 6))
-        )
-        cluster = new_cluster()
-        ids = {cell: f"{cluster.time_ms() if n % 2 else 'key'}-request-{n}" for n, cell in enumerate(CELLS[:12])}
-        for cell, request_id in ids.items():
-            cluster.add(0, cell, 1, request_id)
-        spec = TaskSpec(cluster.time_ms() + 3_600_000, f"/cell/{MOVING[0].key}/add", b'{"n": 10}')
-        submit(cluster, Commit((), tasks=(Task(spec), Task(msgspec.structs.replace(spec, name="named")))))
-        store = stores(cluster)[0]
-        assert store.cluster_format == 6
-        assert cached_result_slot((store.results.get(make_result_key(ids[CELLS[0]])) or (0, b""))[1]) is None
-    for node in range(3):
-        cluster.nodes.kill(node)
-        cluster.nodes.start(node)
-    cluster.sleep(4)
+def test_results_and_tasks_of_an_unsharded_store_are_resharded() -> None:
+    cluster = new_cluster()
+    ids = {cell: f"{cluster.time_ms() if n % 2 else 'key'}-request-{n}" for n, cell in enumerate(CELLS[:12])}
+    for cell, request_id in ids.items():
+        cluster.add(0, cell, 1, request_id)
+    spec = TaskSpec(cluster.time_ms() + 3_600_000, f"/cell/{MOVING[0].key}/add", b'{"n": 10}')
+    submit(cluster, Commit((), tasks=(Task(spec), Task(msgspec.structs.replace(spec, name="named")))))
     cluster.reshard(3)
-    assert [len(store.results) for store in stores(cluster)] == 3 * [len(ids)]
+    assert sum(len(store.results) for store in stores(cluster)) == len(ids)
     assert {cluster.add(1, cell, 1, request_id).value for cell, request_id in ids.items()} == {b"1"}
     assert sum(len(store.tasks) for store in stores(cluster)) == 3  # The named task has a marker now.
     for store in stores(cluster):

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import SlotMove
@@ -43,12 +42,6 @@ START_MS = 1_800_000_000_000
 OPAQUE_RETENTION_MS = 200_000
 KEYS = [object_key(ObjectName("cell", key)) for key in [*"abcdef", "{a}1", "{a}2", "{b}1"]]
 EVERYTHING = SlotMove(1, 0, 1, 0, SLOT_COUNT)
-
-
-def new_store(shard: int) -> ObjectsStore:
-    store = ObjectsStore(shard)
-    store.cluster_format = SHARDING_FORMAT
-    return store
 
 
 def apply(store: ObjectsStore, command: Command, time_ms: int = START_MS) -> ApplyResult:
@@ -89,7 +82,7 @@ class Model:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.stores = [new_store(shard) for shard in range(3)]
+        self.stores = [ObjectsStore(shard) for shard in range(3)]
         self.skews_ms = [self.random.randrange(-20_000, 20_000) for _ in self.stores]
         self.now_ms = START_MS
         self.objects: dict[bytes, bytes] = {}
@@ -181,7 +174,7 @@ class Model:
     def change_leader(self) -> None:
         """Replace a store with one that is restored from its snapshot, and restart its mover."""
         shard = self.random.randrange(3)
-        old, new = self.stores[shard], new_store(shard)
+        old, new = self.stores[shard], ObjectsStore(shard)
         loader = new.restore()
         for chunk in old.snapshot():
             loader.feed(chunk)
@@ -283,7 +276,7 @@ def test_interrupted_moves_match_one_store(seed: int, monkeypatch: pytest.Monkey
 
 def test_result_that_is_evicted_between_two_parts_stays_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "PART_BYTES", 1)
-    source, target = new_store(0), new_store(1)
+    source, target = ObjectsStore(0), ObjectsStore(1)
     requests = [request(f"{START_MS + n}-request{n}", n) for n in range(3)]
     commands: list[Command] = [Sweep(0), *requests, Release(EVERYTHING)]
     for command in commands:
@@ -296,7 +289,7 @@ def test_result_that_is_evicted_between_two_parts_stays_rejected(monkeypatch: py
 
 
 def test_abort_that_expired_on_the_source_still_rejects_its_commit() -> None:
-    source, target, attempt = new_store(0), new_store(1), Attempt(b"1", 5, START_MS + 10)
+    source, target, attempt = ObjectsStore(0), ObjectsStore(1), Attempt(b"1", 5, START_MS + 10)
     apply(source, Decide(attempt))
     apply(source, Sweep(0), START_MS + 11)
     move_slots(source, target, EVERYTHING)
@@ -304,7 +297,7 @@ def test_abort_that_expired_on_the_source_still_rejects_its_commit() -> None:
 
 
 def test_id_that_two_shards_accepted_stays_used_in_both_slots_until_the_later_expiry() -> None:
-    first, second, third = (new_store(shard) for shard in range(3))
+    first, second, third = (ObjectsStore(shard) for shard in range(3))
     move_slots(first, second, SlotMove(1, 0, 1, 0, 10))
     early, late = request("reused", 5, b"early"), request("reused", 15, b"late")
     apply(second, early)
@@ -319,7 +312,7 @@ def test_id_that_two_shards_accepted_stays_used_in_both_slots_until_the_later_ex
 
 
 def test_results_without_a_slot_are_sent_once_to_each_target() -> None:
-    source = new_store(0)
+    source = ObjectsStore(0)
     apply(source, Commit((), results=((make_result_key("old"), msgspec.msgpack.encode(CachedResult())),)))
     index = built_index(source)
     moves = [SlotMove(n + 1, 0, target, n, n + 1) for n, target in enumerate((1, 1, 2))]
@@ -327,7 +320,7 @@ def test_results_without_a_slot_are_sent_once_to_each_target() -> None:
 
 
 def test_delayed_commands_are_ignored_after_the_slots_have_returned() -> None:
-    first, second = new_store(0), new_store(1)
+    first, second = ObjectsStore(0), ObjectsStore(1)
     apply(first, Commit((), ((KEYS[0], b"state"),)))
     [delayed] = built_index(first).parts(EVERYTHING)
     move_slots(first, second, EVERYTHING)
@@ -340,7 +333,7 @@ def test_delayed_commands_are_ignored_after_the_slots_have_returned() -> None:
 
 
 def test_target_inherits_the_outbound_pause() -> None:
-    source, target = new_store(0), new_store(1)
+    source, target = ObjectsStore(0), ObjectsStore(1)
     source.prepare_restore(0)
     move_slots(source, target, EVERYTHING)
     assert target.outbound_paused
@@ -364,13 +357,13 @@ ONE_SLOT = SlotMove(1, 0, 1, SLOT, SLOT + 1)
     ],
 )
 def test_invalid_command_changes_nothing(command: Command) -> None:
-    store = new_store(1)
+    store = ObjectsStore(1)
     assert reason_of(apply(store, command)) is AbortReason.INVALID_COMMAND
     assert store.revision == 0
 
 
 def test_source_with_a_fast_clock_does_not_expire_the_requests_of_the_target() -> None:
-    source, target = new_store(0), new_store(1)
+    source, target = ObjectsStore(0), ObjectsStore(1)
     apply(source, Sweep(0))
     move_slots(source, target, SlotMove(1, 0, 1, 0, 10))
     earlier, later = (request(f"{START_MS}-request{n}", 5) for n in range(2))
@@ -382,7 +375,7 @@ def test_source_with_a_fast_clock_does_not_expire_the_requests_of_the_target() -
 
 def test_abort_records_are_bounded_while_an_adopted_clock_is_far_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_ABORT_RECORDS", 10)
-    source, target = new_store(0), new_store(1)
+    source, target = ObjectsStore(0), ObjectsStore(1)
     apply(source, Sweep(0), 2 * START_MS)
     move_slots(source, target, EVERYTHING)
     attempts = []
@@ -396,7 +389,7 @@ def test_abort_records_are_bounded_while_an_adopted_clock_is_far_ahead(monkeypat
 
 
 def test_index_is_not_used_after_a_snapshot_was_installed() -> None:
-    store = new_store(0)
+    store = ObjectsStore(0)
     index, loader = built_index(store), store.restore()
     for chunk in store.snapshot():
         loader.feed(chunk)

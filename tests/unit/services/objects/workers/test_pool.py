@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.common.runtime.format_version import NEWEST
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, current_process, simulated_worker
 from quorate.objects.model.loader import UserCode
@@ -71,7 +70,6 @@ def simulate(
             simulated_worker(
                 UserCode([Wallet]), ProcessBehavior(max_step_s=0.001, restart_probability=restart_probability)
             ),
-            lambda: NEWEST,
         )
         await worker_client.start()
         await asyncio.sleep(0.1)

@@ -189,7 +189,7 @@ class WorkloadClient:
         with contextlib.suppress(Refused, OutcomeUnknown):
             reply = await self._send(Request(LIST, msgspec.json.encode(query), kind=TASKS))
             if reply.problem is not None:
-                return  # The cluster may not have adopted the format that keeps dead letters yet.
+                return
             tasks = msgspec.json.decode(reply.result, type=TaskPage).tasks
             if tasks and (chore := chore_of(task := random.choice(tasks))) is not None:
                 chores.scheduled.add(chore)

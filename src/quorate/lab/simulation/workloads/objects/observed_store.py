@@ -81,7 +81,6 @@ class ObservedStore(ObjectsStore):
         """Compare the whole state with the other replicas'."""
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
         due = [self.due_tasks(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
-        expired_ranges = None if self.evicted is None else self.evicted.ranges
-        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, expired_ranges, self.opaque_bytes)
+        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, self.evicted.ranges, self.opaque_bytes)
         slots = self.ownership.version, self.ownership.ranges()
         self._checker.check_state(self._node, self.applied_count, checksum_of(state, slots))
