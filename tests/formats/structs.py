@@ -174,7 +174,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     zab_messages.TakeOver(epoch=1),
     zab_messages.ReadIndexRequest(epoch=1, read_nonce=2, read_id=3),
     zab_messages.ReadIndexResponse(epoch=1, read_nonce=2, read_id=3, index=4),
-    handshake._FrameType(type="s1"),
+    handshake_messages._FrameType(type="s1"),
     handshake._HelloPreamble(wire_version=1, release="s2"),
     handshake_messages.Hello(
         wire_version=1,

@@ -102,7 +102,7 @@ class ManagedNode(Protocol):
 
 
 class _SavedRecord(GroupRecord, frozen=True):
-    """The WAL metadata of a replica. For the first shard, only the `GroupRecord` is written, as in earlier releases."""
+    """The WAL metadata of a replica: its `GroupRecord` and its shard."""
 
     shard: ShardId = FIRST_SHARD
 
@@ -261,7 +261,7 @@ class GroupManager:
             known = [latest.directory.groups[group] for group in unsaved if group in latest.directory.groups]
             records = [*self._saved.values(), *(record for record in known if record.replica_id(self._node_id) == 0)]
             return sorted(records, key=lambda record: record.group)
-        if self._admission.local_identity().follows_directory() and not data_dir.identity.founders and not unsaved:
+        if not (self._admission.local_identity().has_fixed_services or data_dir.identity.founders or unsaved):
             return []  # This node has just joined, and its configuration may list any services.
         seeds = [record for record in self.seed_records if record.group != CLUSTER_GROUP]
         data_dir.check_services(latest, {record.group: record.service for record in seeds})
@@ -417,7 +417,7 @@ class GroupManager:
     async def _create_or_update(self, record: GroupRecord, shard: ShardId) -> None:
         if record != self._saved.get(record.group):
             self._saved[record.group], self._shards[record.group] = record, shard
-            saved = record if shard == FIRST_SHARD else _SavedRecord(**msgspec.structs.asdict(record), shard=shard)
+            saved = _SavedRecord(**msgspec.structs.asdict(record), shard=shard)
             self._driver.persist(record.group, [SaveMetadata(msgspec.msgpack.encode(saved))])
         group = self._groups.get(record.group)
         if group is not None:

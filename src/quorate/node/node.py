@@ -238,7 +238,7 @@ class Node:
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
         console = Console(authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit)
-        diagnostics = Diagnostics(self._environment, self._security.tls, self._quiescence.live_peers_if_known)
+        diagnostics = Diagnostics(self._environment, self._security.tls, self._quiescence.live_peers)
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),

@@ -36,7 +36,6 @@ is validated only by snapshots.
 """
 
 SNAPSHOT_FORMAT: Final = 2
-"""The snapshot format. Format 1, which has none of the markers of `quorate.common.serialization`, is also readable."""
 
 _IMMUTABLE_TYPES: Final = (type(None), bool, int, float, str, bytes)
 
@@ -60,7 +59,7 @@ class _SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     now_ms: int
     state_bytes: int
     """The size of the state that follows this header."""
-    format: int = 1
+    format: int
     """This field has the same position in every format."""
 
 
@@ -323,9 +322,7 @@ class _StateLoader(Generic[M]):
     def feed(self, chunk: bytes) -> None:
         """Add the next chunk, the first of which is the header. Raises `UnknownFormatError`."""
         if self._header is None:
-            format_version.check_array_item(
-                f"the snapshot of {self._store.definition.name}", chunk, 3, 1, SNAPSHOT_FORMAT
-            )
+            format_version.check_array_item(f"the snapshot of {self._store.definition.name}", chunk, 3, SNAPSHOT_FORMAT)
             self._header = msgspec.msgpack.decode(chunk, type=_SnapshotHeader)
         else:
             self._state += chunk

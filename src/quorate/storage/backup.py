@@ -21,7 +21,7 @@ checksums are verified too, so that a snapshot that was already corrupt on the n
 day it is needed. docs/internals/storage.md describes the layout.
 
 The snapshots may be followed by *local records*, which recreate the state that a service replicates without consensus.
-They are streamed, because their total size is not known in advance. A release without them refuses their frames.
+They are streamed, because their total size is not known in advance.
 A node that cannot finish a backup ends it with a failure frame, because it has already sent the HTTP status.
 """
 
@@ -52,8 +52,6 @@ from quorate.storage.snapshots import (
     snapshot_path,
 )
 
-FORMAT_VERSION: Final = 2
-"""Version 1 has the same layout, and holds snapshots of format 3. Its readers do not check the snapshots' format."""
 CHUNK_BYTES: Final = 256 << 10
 """The number of snapshot bytes per frame. Only the last chunk of a snapshot may be shorter."""
 
@@ -141,8 +139,8 @@ class BackupEncoder:
     """
 
     def __init__(self, cluster_format: int = format_version.NEWEST) -> None:
-        """`cluster_format` is the newest format (`format_version`) that the snapshots may have."""
-        self._version = FORMAT_VERSION if cluster_format >= 4 else 1
+        """`cluster_format` is the newest format (`format_version`) that the snapshots may have. It labels the file."""
+        self._version = cluster_format
         self._crc = 0
         self._file_bytes = 0
         self._snapshot_bytes = 0
@@ -365,7 +363,7 @@ class _BackupFile:
         # The first frame's checksum covers the preamble. Reading it before the version check distinguishes an unknown
         # format from a corrupt version number.
         kind, body = self._read_frame()
-        format_version.check(str(self._path), version, 1, FORMAT_VERSION)
+        format_version.check(str(self._path), version, *format_version.readable())
         if kind != _HEADER_FRAME:
             raise self._corruption_error(self._frame_offset, "the header is missing")
         header = self._decode(body, BackupHeader)

@@ -117,7 +117,6 @@ class Server:
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
         self._disk: MemoryDisk | PosixDisk = MemoryDisk()
         self._ports = {"etcd": port, "zookeeper": zookeeper_port, "consul": consul_port, "dns": dns_port}
-        self._services: tuple[str, ...] = ALL_SERVICES
         self._thread: LoopThread | None = None
         """`None` while the server is not running."""
         self._node: Node | None = None
@@ -161,8 +160,6 @@ class Server:
         return self._consul_address("dns")
 
     def _consul_address(self, listener: str) -> str:
-        if "consul" not in self._services:
-            raise NodeStopped("the server's data directory was created without the Consul API")
         return _bound_address(self._ports[listener])
 
     @property
@@ -194,17 +191,6 @@ class Server:
         """
         if self._thread is not None:
             raise RuntimeError("the server is already running")
-        self._services = ALL_SERVICES
-        try:
-            self._start_thread()
-        except CannotStart as error:
-            if not isinstance(error.__cause__, IdentityMismatchError):
-                raise
-            # A data directory keeps its services, and those of earlier releases do not include Consul.
-            self._services = DEFAULT_SERVICES
-            self._start_thread()
-
-    def _start_thread(self) -> None:
         self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
         try:
             self._thread.call(self._start())
@@ -376,7 +362,7 @@ class Server:
             members,
             listen,
             storage=storage,
-            services=self._services,
+            services=ALL_SERVICES,
             service_configs=self._service_configs,
         )
 

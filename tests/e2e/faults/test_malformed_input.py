@@ -177,6 +177,8 @@ def hello(target: Node, **changes: Any) -> bytes:
         address=str(target.config.members[other]),
         founders={},
         formats=(OLDEST, NEWEST),
+        format=NEWEST,
+        services=target.config.services,
     )
     return bytes(FrameEncoder().encode(msgspec.structs.replace(valid, **changes)))
 

@@ -6,8 +6,8 @@ import dataclasses
 from random import Random
 from typing import Any
 
-from quorate.net.peer.handshake import Handshake, LocalIdentity, NodeTls, PeerIdentity
-from quorate.net.peer.handshake_messages import HandshakeError, RejectionCode
+from quorate.net.peer.handshake import Handshake, LocalIdentity, NodeTls
+from quorate.net.peer.handshake_messages import HandshakeError, PeerIdentity, RejectionCode
 from quorate.net.peer.shared_secret_auth import SharedSecret
 
 
@@ -18,7 +18,13 @@ def incarnation(node: int) -> str:
 def identity(node: int, /, **changes: Any) -> LocalIdentity:
     """Return the identity of a member of the cluster "orders", with `changes` applied."""
     default = LocalIdentity(
-        "orders", "raft", node, incarnation(node), f"10.0.0.{node + 1}:7400", f"10.0.0.{node + 1}:80"
+        "orders",
+        "raft",
+        node,
+        incarnation(node),
+        f"10.0.0.{node + 1}:7400",
+        f"10.0.0.{node + 1}:80",
+        services=("zookeeper",),
     )
     return dataclasses.replace(default, **changes)
 

@@ -64,7 +64,7 @@ def test_unknown_format_is_named_in_the_error_and_no_file_changes(monkeypatch: p
             release.setattr(constant, (NEWEST + 1,) if constant.endswith("VERSIONS") else NEWEST + 1)
             cluster.start(0)
             cluster.pass_time(1)
-        with pytest.raises(UnknownFormatError, match=f"{message}, but Quorate .* use an older release first"):
+        with pytest.raises(UnknownFormatError, match=f"{message}, but Quorate .* use the older release"):
             raise exit_errors.pop()
         assert not cluster.is_up(0) and read_files(disk) == before, constant
     cluster.start_all()
@@ -90,7 +90,7 @@ class UpgradedCluster(ZooKeeperCluster):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *upgraded: int, spares: int = 0) -> None:
         super().__init__(3, spares=spares)
         self.upgraded = {*upgraded}
-        for module in ("runtime.format_version", "node.replication.messages"):
+        for module in ("common.runtime.format_version", "node.replication.messages"):
             monkeypatch.setattr(f"quorate.{module}.NEWEST", NEWEST + 1)
         original = PeerAdmission.local_identity
 
@@ -136,7 +136,7 @@ def test_new_member_must_support_the_cluster_format(monkeypatch: pytest.MonkeyPa
     cluster.start(3)
     with pytest.raises(AssertionError, match="still waiting"):
         cluster.change_membership(Add(0, 3, cluster.peer_address(3)), timeout_s=5)
-    assert f"reads formats {OLDEST} to {NEWEST}; node" in str(cluster.nodes[3].status()["waiting_for"])
+    assert f"reads format {NEWEST}; node" in str(cluster.nodes[3].status()["waiting_for"])
     cluster.kill(3)
     cluster.upgraded.add(3)
     cluster.start(3)

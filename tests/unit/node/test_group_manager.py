@@ -11,11 +11,9 @@ import pytest
 
 from quorate.consensus.api.replica import Message, Role
 from quorate.lab.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
-from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
-from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.messages import OpenedEnvelope, ServiceMessage
 from quorate.services.api import Service
 from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, DropGroup, Promote, Remove, SetReplicas
@@ -23,9 +21,7 @@ from quorate.services.membership.store import MembershipResult
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.snapshots import SnapshotStore
-from quorate.storage.wal.log import WriteAheadLog
 from tests.support.node.multi_group_cluster import JOURNAL, Cluster, Inbox
-from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
 @pytest.fixture
@@ -286,32 +282,6 @@ def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> No
         cluster.wait_for_data(group, nodes, expected)
     execute_and_crash(DropGroup(group))
     cluster.wait_for(lambda: all(group not in cluster.stored_groups(node) for node in range(3)) or None)
-    cluster.close()
-
-
-def test_cluster_of_format_4_gets_a_directory_without_restarting_its_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    original, old_nodes = PeerAdmission.local_identity, {2}
-
-    def local_identity(admission: PeerAdmission) -> LocalIdentity:
-        identity = original(admission)
-        return dataclasses.replace(identity, formats=(3, 4)) if identity.node in old_nodes else identity
-
-    monkeypatch.setattr(PeerAdmission, "local_identity", local_identity)
-    cluster = ZooKeeperCluster()
-    cluster.start_all()
-    cluster.pass_time(2)
-    assert cluster.is_settled(1) and not cluster.nodes[0].members.directory.version
-    assert not WriteAheadLog.read(cluster.disks[0])[1].metadata, "the previous release cannot read such records"
-    running = cluster.nodes[0].groups()
-    cluster.kill(2)
-    old_nodes.clear()
-    cluster.start(2)
-    cluster.wait_for(lambda: len(WriteAheadLog.read(cluster.disks[0])[1].metadata) == 2 or None)
-    records = cluster.nodes[0].members.directory.groups.values()
-    assert {(record.group, record.service, record.protocol) for record in records} == {
-        (group.group_id, group.service_name, group.protocol.name) for group in running
-    }
-    assert cluster.nodes[0].groups() == running
     cluster.close()
 
 

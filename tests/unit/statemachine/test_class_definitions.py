@@ -343,9 +343,7 @@ def test_custom_snapshot_is_verified_too() -> None:
 def test_snapshot_in_a_newer_format_is_rejected() -> None:
     store = StateMachineStore(MachineDefinition(Stock))
     apply_command(store, Stock.add, "apples")
-    with pytest.raises(
-        UnknownFormatError, match=r"snapshot of Stock has format 3, but Quorate .* reads formats 1 and 2"
-    ):
+    with pytest.raises(UnknownFormatError, match=r"snapshot of Stock has format 3, but Quorate .* reads format 2"):
         store.restore().feed(msgspec.msgpack.encode((1, 0, 10, 3)))
     assert store.machine.items == {"apples": 1}
 

@@ -10,6 +10,7 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.common.runtime import format_version
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.backup import (
@@ -198,11 +199,10 @@ def test_foreign_file_unknown_format_and_missing_file_raise_distinct_errors(
 ) -> None:
     with pytest.raises(CorruptBackupError, match="not a backup"):
         inspect(write_backup(tmp_path, b"#!/bin/sh\nexit 0\n"))
-    monkeypatch.setattr("quorate.storage.backup.FORMAT_VERSION", 3)
-    newer_backup = encode_backup(SMALL)
-    monkeypatch.undo()
-    with pytest.raises(UnknownFormatError, match=r"has format 3, but Quorate .* reads formats 1 and 2\."):
-        inspect(write_backup(tmp_path, newer_backup))
+    old_backup = encode_backup(SMALL)
+    monkeypatch.setattr(format_version, "readable", lambda: [99])
+    with pytest.raises(UnknownFormatError, match=rf"has format {format_version.NEWEST}, but .* reads format 99\."):
+        inspect(write_backup(tmp_path, old_backup))
     with pytest.raises(FileNotFoundError):
         inspect(tmp_path / "missing")
 

@@ -141,17 +141,6 @@ def test_data_directory_with_other_services_is_refused(tmp_path: Path) -> None:
         quorate.Server(tmp_path / "data", objects=[Note]).start()
 
 
-def test_data_directory_without_consul_keeps_its_services(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("quorate.testing.server.ALL_SERVICES", ("zookeeper", "etcd"))
-        with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
-            client.put("a", "1")
-    with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
-        assert client.get("a") is not None
-        with pytest.raises(quorate.NodeStopped, match="created without the Consul API"):
-            _ = server.consul
-
-
 def test_consul_and_dns_are_served_and_consul_sessions_expire(quorate_server: quorate.Server) -> None:
     address = os.environ["CONSUL_HTTP_ADDR"]
     session = call_consul(address, "PUT", "session/create")["ID"]

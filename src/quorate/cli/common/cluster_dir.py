@@ -41,8 +41,6 @@ from quorate.services.registry import DEFAULT_SERVICES, listeners_of
 from quorate.storage.disk.fsync import create_private, sync, sync_directory
 
 FORMAT_VERSION = 3
-FORMAT_WITHOUT_SERVICES = 2
-"""The format used when ZooKeeper was the only service."""
 METADATA_FILE = "cluster.toml"
 CLASSES_FILE = "classes.json"
 SECRET_FILE = "secret"
@@ -292,9 +290,9 @@ def _read_metadata(path: Path) -> ClusterMetadata | None:
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise CliError(f"{file} is corrupt: {error}. Choose another directory with --data.") from error
     match document:
-        case {"format": int(version)} if version not in (FORMAT_WITHOUT_SERVICES, FORMAT_VERSION):
+        case {"format": int(version)} if version != FORMAT_VERSION:
             raise CliError(
-                f"{file} has format {version}, but this version of Quorate only supports formats up to "
+                f"{file} has format {version}, but this version of Quorate only supports format "
                 f"{FORMAT_VERSION}. Choose another directory with --data."
             )
         case {
@@ -306,9 +304,7 @@ def _read_metadata(path: Path) -> ClusterMetadata | None:
             "formed": bool(formed),
         } if 1 <= nodes <= MAX_MEMBERS:
             try:
-                services = parse_services(
-                    ["zookeeper"] if document["format"] == FORMAT_WITHOUT_SERVICES else document.get("services")
-                )
+                services = parse_services(document.get("services"))
                 enabled = parse_services(document["enabled"]) if document.get("enabled") else ()
             except ValueError as error:
                 raise CliError(

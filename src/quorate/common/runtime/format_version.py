@@ -18,7 +18,7 @@ from quorate._version import __version__
 
 OLDEST: Final = 10
 NEWEST: Final = 10
-"""The newest supported format. docs/internals/formats.md lists what each format adds."""
+"""Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
 DIRECTORY_FORMAT: Final = 5
 """The format that introduced the group directory."""
@@ -52,6 +52,11 @@ class UnknownFormatError(Exception):
     """
 
 
+def readable() -> range:
+    """Return the formats that this release reads."""
+    return range(OLDEST, NEWEST + 1)
+
+
 def check(subject: str, version: int, *supported: int) -> None:
     """Check that `version` is one of the `supported` format versions.
 
@@ -69,10 +74,14 @@ def check(subject: str, version: int, *supported: int) -> None:
             if len(supported) == 1
             else f"formats {', '.join(map(str, supported[:-1]))} and {supported[-1]}"
         )
+        advice = (
+            "use the newer release again"
+            if version > max(supported)
+            else "use the older release that wrote it, or start again with an empty data directory"
+        )
         raise UnknownFormatError(
             f"{subject} has format {version}, but Quorate {__version__} reads {supported_text}. Nothing was changed: "
-            f"use {'the newer release again' if version > max(supported) else 'an older release first'} "
-            "(docs/operations/upgrade.md)"
+            f"{advice} (docs/operations/upgrade.md)"
         )
 
 
@@ -80,8 +89,7 @@ def undecodable_error(subject: str, reason: object) -> UnknownFormatError:
     """Return the error for data that has valid checksums but does not decode."""
     return UnknownFormatError(
         f"{subject} has valid checksums, but Quorate {__version__} cannot decode it ({reason}). It was probably "
-        "written by "
-        "another release. Nothing was changed: use the release that wrote it (docs/operations/upgrade.md)"
+        "written by another release. Nothing was changed: use the release that wrote it (docs/operations/upgrade.md)"
     )
 
 

@@ -21,23 +21,24 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from quorate._version import __version__
-from quorate.common.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST
+from quorate.common.runtime.format_version import NEWEST, OLDEST
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport
 from quorate.net.peer.handshake_messages import (
     ANY_NODE,
-    LEGACY_SERVICES,
     ConnectionPurpose,
     HandshakeError,
     Hello,
     HelloAck,
     HelloReject,
     NodeInfo,
+    PeerIdentity,
     RejectionCode,
+    read_message_type,
 )
 from quorate.net.peer.shared_secret_auth import AuthRequest, SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
@@ -50,20 +51,13 @@ formats.
 _ADDRESS_PATTERN: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
 
 
-class _FrameType(msgspec.Struct, frozen=True):
-    """The type tag of any frame in the handshake between nodes, decoded without the other fields."""
-
-    type: str = ""
-
-
 class _HelloPreamble(msgspec.Struct, frozen=True):
     """The fields in every version of a peer's `Hello` message, which distinguish a version mismatch from garbage."""
 
     wire_version: int
-    release: str = "unknown"
+    release: str
 
 
-_FRAME_TYPE_DECODER = msgspec.msgpack.Decoder(_FrameType)
 _PREAMBLE_DECODER = msgspec.msgpack.Decoder(_HelloPreamble)
 _HELLO_DECODER = msgspec.msgpack.Decoder(Hello)
 _REPLY_DECODER = msgspec.msgpack.Decoder(HelloAck | HelloReject)
@@ -84,7 +78,7 @@ class LocalIdentity:
     founders: Mapping[int, str] = field(default_factory=dict)
     joining: bool = False
     configured_founders: Sequence[int] = ()
-    services: tuple[str, ...] = LEGACY_SERVICES
+    services: tuple[str, ...] = ()
     release: str = __version__
     formats: tuple[int, int] = (OLDEST, NEWEST)
     format: int = OLDEST
@@ -92,28 +86,9 @@ class LocalIdentity:
     has_fixed_services: bool = False
     """Whether this node can run only `services`, as when it is embedded in an application."""
 
-    def follows_directory(self, peer_format: int = OLDEST) -> bool:
-        """Return whether the group directory decides what this node and a peer run, instead of their settings."""
-        return not self.has_fixed_services and max(self.format, peer_format) >= DIRECTORY_FORMAT
-
-
-@dataclass(frozen=True, slots=True)
-class PeerIdentity:
-    """The identity that a peer presented in a handshake, after syntax checks. The fields are documented in `Hello`."""
-
-    node: int
-    incarnation: str
-    cluster_id: str
-    founders: Mapping[int, str]
-    admin: str
-    address: str
-    release: str
-    joining: bool
-    configured_founders: Sequence[int]
-    formats: tuple[int, int]
-    is_outgoing: bool
-    """True if this node dialed the peer."""
-    format: int = OLDEST
+    def fields_for(self, message_type: type[msgspec.Struct]) -> dict[str, Any]:
+        """Return the fields that this identity has in common with a handshake message."""
+        return {name: getattr(self, name) for name in message_type.__struct_fields__ if hasattr(self, name)}
 
 
 class PeerAuthorizer(Protocol):
@@ -155,31 +130,14 @@ class NodeTls(Protocol):
 
 def make_hello(local: LocalIdentity, to_node: int, purpose: ConnectionPurpose) -> Hello:
     """Return the `Hello` that opens a connection to `to_node`."""
-    return Hello(
-        wire_version=WIRE_VERSION,
-        release=local.release,
-        cluster=local.cluster,
-        cluster_id=local.cluster_id,
-        protocol=local.protocol,
-        node=local.node,
-        incarnation=local.incarnation,
-        to_node=to_node,
-        purpose=purpose,
-        admin=local.admin,
-        address=local.address,
-        founders=dict(local.founders),
-        joining=local.joining,
-        configured_founders=list(local.configured_founders),
-        services=local.services,
-        formats=local.formats,
-        format=local.format,
-    )
+    return Hello(wire_version=WIRE_VERSION, to_node=to_node, purpose=purpose, **local.fields_for(Hello))
 
 
 def parse_probe_reply(body: bytes) -> NodeInfo:
     """Decode the reply to a probe. Raise `HandshakeError` if it is a rejection, invalid or of another wire version."""
     reply: NodeInfo | HelloReject
     try:
+        read_message_type(body)
         reply = _PROBE_REPLY_DECODER.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
@@ -249,25 +207,11 @@ class Handshake:
         hello = _decode_hello(body, local)
         self.verify_certificate(principal, hello.node)
         if hello.purpose is ConnectionPurpose.PROBE:
-            return hello, _make_node_info(local)
+            return hello, NodeInfo(WIRE_VERSION, **local.fields_for(NodeInfo))
         _check_compatibility(hello, local)
-        self._admit(hello, local, is_outgoing=False)
+        self._admit(hello, local)
         # Admitting the last founding member forms the cluster, which changes this node's identity.
-        local = self.authorizer.local_identity()
-        ack = HelloAck(
-            release=local.release,
-            cluster_id=local.cluster_id,
-            node=local.node,
-            incarnation=local.incarnation,
-            admin=local.admin,
-            address=local.address,
-            founders=dict(local.founders),
-            joining=local.joining,
-            configured_founders=list(local.configured_founders),
-            formats=local.formats,
-            format=local.format,
-        )
-        return hello, ack
+        return hello, HelloAck(**self.authorizer.local_identity().fields_for(HelloAck))
 
     def make_rejection(self, error: Exception) -> HelloReject:
         """Return the rejection to send if the handshake fails before `accept` returns."""
@@ -281,6 +225,7 @@ class Handshake:
         """
         reply: HelloAck | HelloReject
         try:
+            read_message_type(body)
             reply = _REPLY_DECODER.decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise HandshakeError(f"the reply is not a Quorate handshake: {error}") from None
@@ -291,10 +236,10 @@ class Handshake:
             raise HandshakeError(
                 f"node {reply.node} answered at the address of node {to_node}", RejectionCode.MISDIRECTED
             )
-        self._admit(reply, self.authorizer.local_identity(), is_outgoing=True)
+        self._admit(reply, self.authorizer.local_identity())
         return reply
 
-    def _admit(self, remote: Hello | HelloAck, local: LocalIdentity, *, is_outgoing: bool) -> None:
+    def _admit(self, remote: PeerIdentity, local: LocalIdentity) -> None:
         _validate_identity(remote)
         if local.cluster_id and remote.cluster_id and remote.cluster_id != local.cluster_id:
             raise HandshakeError(
@@ -312,20 +257,7 @@ class Handshake:
                 f"{'a newer' if newest < local.format else 'an older'} release (docs/operations/upgrade.md)",
                 RejectionCode.INCOMPATIBLE,
             )
-        peer = PeerIdentity(
-            node=remote.node,
-            incarnation=remote.incarnation,
-            cluster_id=remote.cluster_id,
-            founders=remote.founders,
-            admin=remote.admin,
-            address=remote.address,
-            release=remote.release,
-            joining=remote.joining,
-            configured_founders=remote.configured_founders,
-            formats=remote.formats,
-            is_outgoing=is_outgoing,
-            format=min(remote.format, local.formats[1]),
-        )
+        peer = msgspec.structs.replace(remote, format=min(remote.format, local.formats[1]))
         try:
             self.authorizer.admit(peer)
         except OSError as error:
@@ -338,7 +270,7 @@ class Handshake:
 
 def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
     try:
-        if _FRAME_TYPE_DECODER.decode(body).type == AuthRequest.__name__:
+        if read_message_type(body) == AuthRequest.__name__:
             raise HandshakeError(
                 "the dialing node has a secret, but this node has none: give every node the same `secret_file`"
             )
@@ -393,10 +325,11 @@ def _check_compatibility(hello: Hello, local: LocalIdentity) -> None:
 def _needs_same_services(hello: Hello, local: LocalIdentity) -> bool:
     """Return whether one of the nodes takes its groups from its configuration, and not from the group directory.
 
-    All nodes do before format 5, and a founding member does when it learns that its cluster has formed.
+    An embedded node always does. So does a founding member, until it has learned that its cluster has formed.
     """
     return (
-        not local.follows_directory(hello.format)
+        local.has_fixed_services
+        or not (local.cluster_id or hello.cluster_id)
         or (not hello.cluster_id and hello.incarnation in local.founders.values())
         or (not local.cluster_id and local.incarnation in hello.founders.values())
     )
@@ -407,7 +340,7 @@ def cluster_protocol(spec: str) -> str:
     return next((part.removeprefix("cluster=") for part in spec.split(",") if part.startswith("cluster=")), spec)
 
 
-def _validate_identity(remote: Hello | HelloAck) -> None:
+def _validate_identity(remote: PeerIdentity) -> None:
     """Raise `HandshakeError` if an id or the address is malformed."""
     if not is_incarnation(remote.incarnation):
         raise HandshakeError(
@@ -422,17 +355,3 @@ def _validate_identity(remote: Hello | HelloAck) -> None:
     match = _ADDRESS_PATTERN.fullmatch(remote.address)
     if match is None or not 1 <= int(match[1]) <= 65535:
         raise HandshakeError(f'node {remote.node} sent the address {remote.address[:80]!r}: it must be "host:port"')
-
-
-def _make_node_info(local: LocalIdentity) -> NodeInfo:
-    return NodeInfo(
-        wire_version=WIRE_VERSION,
-        release=local.release,
-        cluster=local.cluster,
-        cluster_id=local.cluster_id,
-        protocol=local.protocol,
-        node=local.node,
-        incarnation=local.incarnation,
-        address=local.address,
-        services=local.services,
-    )

@@ -6,16 +6,16 @@ The `handshake` module describes the protocol.
 from __future__ import annotations
 
 import enum
-from typing import Final, Self
+from collections.abc import Mapping, Sequence
+from typing import ClassVar, Final, Self
 
 import msgspec
 
-from quorate.common.runtime.format_version import OLDEST
-
-LEGACY_SERVICES: Final = ("zookeeper",)
-"""The services assumed for a node that names none, because its release supported only ZooKeeper."""
 ANY_NODE: Final = -1
 """The `to_node` of a probe, and the `node` of a caller that is not a node."""
+_MESSAGE_TYPES: Final = frozenset(
+    {"Hello", "HelloAck", "HelloReject", "NodeInfo", "AuthRequest", "AuthChallenge", "AuthResponse"}
+)
 
 
 class ConnectionPurpose(enum.Enum):
@@ -46,60 +46,57 @@ class RejectionCode(enum.StrEnum):
         return cls("other")
 
 
-class Hello(msgspec.Struct, frozen=True, tag="Hello"):
-    """The handshake message in which the dialing node states its identity, versions and purpose."""
+class PeerIdentity(msgspec.Struct, frozen=True):
+    """The identity that each node presents in the handshake, in its `Hello` or `HelloAck`."""
 
-    wire_version: int
+    is_outgoing: ClassVar[bool]
+    """Whether the node that receives this identity has dialed its sender."""
+
     release: str
-    cluster: str
     cluster_id: str
     """32 hexadecimal digits, or empty while the node is not a member yet."""
-    protocol: str
-    """The consensus protocol of each group. The text must be identical on all nodes."""
     node: int
     incarnation: str
-    to_node: int
-    purpose: ConnectionPurpose
     admin: str
     address: str
     """The `host:port` at which peers can reach this node."""
-    founders: dict[int, str]
+    founders: Mapping[int, str]
     """The incarnation of each founding member if the sender helped to form the cluster, and otherwise empty."""
+    formats: tuple[int, int]
+    """The oldest and newest formats that the sender can read (see `quorate.common.runtime.format_version`)."""
+    format: int
+    """The format that the sender writes."""
     joining: bool = False
     """Whether the node is waiting to join an existing cluster instead of forming a new one."""
-    configured_founders: list[int] = []
+    configured_founders: Sequence[int] = ()
     """The founding members according to the sender's configuration, while it is forming a cluster."""
-    services: tuple[str, ...] = LEGACY_SERVICES
-    """The services that the node provides, which must be identical on all nodes."""
-    formats: tuple[int, int] = (OLDEST, OLDEST)
-    """The oldest and newest formats that the sender can read (see `quorate.common.runtime.format_version`)."""
+
+
+class Hello(PeerIdentity, frozen=True, kw_only=True, tag="Hello"):
+    """The handshake message in which the dialing node states its identity, versions and purpose."""
+
+    is_outgoing: ClassVar[bool] = False
+
+    wire_version: int
+    cluster: str
+    protocol: str
+    """The consensus protocol of each group. The text must be identical on all founding members."""
+    services: tuple[str, ...]
+    """The services in the sender's configuration, which must be identical on all founding members."""
+    to_node: int
+    purpose: ConnectionPurpose
     is_replacement: bool = False
     """Whether this connection replaces an established one, which means that the sender has stayed up."""
-    format: int = OLDEST
-    """The format that the sender writes."""
 
 
-class HelloAck(msgspec.Struct, frozen=True, tag="HelloAck"):
-    """The handshake reply that admits the dialing node. The fields are documented in `Hello`."""
+class HelloAck(PeerIdentity, frozen=True, tag="HelloAck"):
+    """The handshake reply that admits the dialing node, and states the identity of the accepting node."""
 
-    release: str
-    cluster_id: str
-    node: int
-    incarnation: str
-    admin: str
-    address: str
-    founders: dict[int, str]
-    joining: bool = False
-    configured_founders: list[int] = []
-    formats: tuple[int, int] = (OLDEST, OLDEST)
-    format: int = OLDEST
+    is_outgoing: ClassVar[bool] = True
 
 
 class HelloReject(msgspec.Struct, frozen=True, tag="HelloReject"):
-    """The handshake reply that rejects the dialing node and gives the reason.
-
-    The defaults exist for wire version 1, which sent only the reason.
-    """
+    """The handshake reply that rejects the dialing node and gives the reason."""
 
     reason: str
     code: RejectionCode = RejectionCode.OTHER
@@ -117,7 +114,7 @@ class NodeInfo(msgspec.Struct, frozen=True, tag="NodeInfo"):
     node: int
     incarnation: str
     address: str
-    services: tuple[str, ...] = LEGACY_SERVICES
+    services: tuple[str, ...] = ()
 
 
 class HandshakeError(Exception):
@@ -126,3 +123,26 @@ class HandshakeError(Exception):
     def __init__(self, reason: str, code: RejectionCode = RejectionCode.OTHER) -> None:
         super().__init__(reason)
         self.code = code
+
+
+class _FrameType(msgspec.Struct, frozen=True):
+    """The type tag of any frame in the handshake between nodes, decoded without the other fields."""
+
+    type: str
+
+
+def read_message_type(body: bytes) -> str:
+    """Return the type tag of a handshake frame.
+
+    Raises:
+        HandshakeError: The type is unknown, so the peer runs an incompatible release.
+        msgspec.DecodeError: The frame is not a tagged message.
+    """
+    message_type = msgspec.msgpack.decode(body, type=_FrameType).type
+    if message_type not in _MESSAGE_TYPES:
+        raise HandshakeError(
+            f"it runs an incompatible release of Quorate (unknown handshake message {message_type[:40]!r}): run the "
+            "same release on every node (docs/operations/upgrade.md)",
+            RejectionCode.INCOMPATIBLE,
+        )
+    return message_type

@@ -22,7 +22,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError
+from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError, read_message_type
 
 NONCE_BYTES: Final = 16
 _WRONG_SECRET_MESSAGE: Final = "it does not know this cluster's secret: give every node the same `secret_file`"
@@ -125,6 +125,7 @@ class ServerAuthenticator:
 
 def _decode(body: bytes, message_type: type[AuthMessageT]) -> AuthMessageT:
     try:
+        read_message_type(body)
         return msgspec.msgpack.decode(body, type=message_type)
     except (msgspec.DecodeError, UnicodeDecodeError):
         raise HandshakeError(_WRONG_SECRET_MESSAGE) from None

@@ -494,7 +494,7 @@ def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> s
         )
     if node_info.node != change.node:
         return f"{subject} is node {node_info.node}, not node {change.node}"
-    has_directory = local.follows_directory()
+    has_directory = not local.has_fixed_services
     if node_info.services != local.services and not has_directory:
         services = json.dumps(local.services)
         return f"{subject} serves {' and '.join(node_info.services)}: set services = {services} in its configuration"

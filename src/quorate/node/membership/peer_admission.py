@@ -26,8 +26,8 @@ from typing import Any, Final
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import NodeId
-from quorate.net.peer.handshake import LocalIdentity, PeerIdentity
-from quorate.net.peer.handshake_messages import HandshakeError, RejectionCode
+from quorate.net.peer.handshake import LocalIdentity
+from quorate.net.peer.handshake_messages import HandshakeError, PeerIdentity, RejectionCode
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason

@@ -33,7 +33,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from quorate.common.runtime.format_version import APPLIED_INDEX_FORMAT
 from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendSnapshot, Tick
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.stall_detector import StallDetector
@@ -454,7 +453,7 @@ class Driver:
 
     def _save_applied_index_later(self, group: ReplicatedGroup) -> None:
         """Queue the group's applied index for the next block. The cluster group has no clients that would need it."""
-        if group.group_id != CLUSTER_GROUP and group.format() >= APPLIED_INDEX_FORMAT:
+        if group.group_id != CLUSTER_GROUP:
             self._unsaved_applied_indexes[group.group_id] = group.applied_index
             if self._idle_timer is None:
                 self._idle_timer = self._loop.call_later(WAL_IDLE_S, self._on_idle_timer, self._next_block)

@@ -208,7 +208,7 @@ def seal(sender_replica: int, recipient_replica: int, message: Message) -> Repli
 
 
 class ServiceQuery(Message, frozen=True, array_like=True, tag="ServiceQuery", gc=False):
-    """Asks a member, on behalf of an operator, which services it runs. It is sent only in format 5 or later."""
+    """Asks a member, on behalf of an operator, which services it runs."""
 
     query_id: int
     check: str
@@ -289,7 +289,7 @@ class BackupStep(IntEnum):
 
 
 class BackupRequest(Message, frozen=True, array_like=True, tag="BackupRequest", gc=False):
-    """Asks a group's leader for one step of a consistent cut. It is sent only in format 7 or later."""
+    """Asks a group's leader for one step of a consistent cut."""
 
     cut_id: int
     group: int
@@ -363,15 +363,15 @@ class PayloadCodec:
 
         Raises:
             msgspec.DecodeError: The payload is malformed.
-            UnknownFormatError: The payload has a newer format than this release can read.
+            UnknownFormatError: This release cannot read the payload's format.
         """
         cached = self._cache.pop(id(data), None)
         return self._decode(data) if cached is None else cached[1]
 
     def _decode(self, data: bytes) -> Payload:
         payload = self._decoder.decode(data)
-        if payload.format > NEWEST:
-            format_version.check("a log entry", payload.format, NEWEST)
+        if not OLDEST <= payload.format <= NEWEST:
+            format_version.check("a log entry", payload.format, *format_version.readable())
         return payload
 
 

@@ -33,7 +33,6 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, NodeHeartbeat, Sleep, WakeUp
 
-QUIESCENCE_FORMAT: Final = 5
 IDLE_MS: Final = 3 * REPORT_INTERVAL_MS
 """A leader puts its group to sleep after this time without activity. A follower requires half of it, which is still
 enough to have reported its final applied index.
@@ -73,8 +72,7 @@ class Quiescence:
         """Forget a group. It wakes first, so that its peers go on to notice that this replica is gone."""
         self.keep_awake(group_id)
         for peer in self.awake.pop(group_id).replica.configuration().members:
-            if self._reads_quiescence_messages(peer):
-                self._send(group_id, peer, WakeUp())
+            self._send(group_id, peer, WakeUp())
         del self._activity[group_id]
 
     def stop(self) -> None:
@@ -86,8 +84,6 @@ class Quiescence:
     def tick(self, now_ms: int) -> list[ReplicatedGroup]:
         """Put idle groups to sleep, and return those that are due for periodic work."""
         if self._timer is None:
-            if self._host().format() < QUIESCENCE_FORMAT:
-                return [*self.awake.values()]
             self._on_timer(now_ms)
         for group in [*self.awake.values()]:
             if self._measure_idle_ms(group, now_ms) >= IDLE_MS and self._can_stop_heartbeats(group, now_ms):
@@ -208,10 +204,6 @@ class Quiescence:
         """Return the peers whose node heartbeats are arriving."""
         return [*self._heard_ms]
 
-    def live_peers_if_known(self) -> list[NodeId] | None:
-        """Return `live_peers`, or None if the cluster's format has no node heartbeats."""
-        return self.live_peers() if self._host().format() >= QUIESCENCE_FORMAT else None
-
     def on_heartbeat(self, peer: NodeId) -> None:
         if peer not in self._heard_ms:
             self._wake_sleeping(peer)
@@ -238,8 +230,7 @@ class Quiescence:
             interval_ms = self._timing.heartbeat_interval_ms
             self._next_heartbeat_ms = (now_ms // interval_ms + 1) * interval_ms
             for peer in self._links.links:
-                if self._reads_quiescence_messages(peer):
-                    self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
+                self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
         due_ms = min([self._next_heartbeat_ms, *(deadline_ms for deadline_ms in deadlines_ms if deadline_ms > now_ms)])
         self._timer = self._loop.call_at(due_ms / 1000, self._on_timer, due_ms)
 
@@ -248,10 +239,6 @@ class Quiescence:
             if now_ms - heard_ms >= self._silence_ms:
                 self._wake_sleeping(peer)
                 self._forget_peer(peer)
-
-    def _reads_quiescence_messages(self, peer: NodeId) -> bool:
-        link = self._links.links.get(peer)
-        return link is not None and link.peer_formats[1] >= QUIESCENCE_FORMAT
 
     def _send(self, group_id: int, peer: NodeId, message: NodeHeartbeat | Sleep | WakeUp) -> None:
         host = self._host()

@@ -31,7 +31,7 @@ def decode_header(chunk: bytes) -> SnapshotHeader:
         UnknownFormatError: This release cannot read the format. This is checked before the other fields.
         msgspec.DecodeError: The chunk is malformed.
     """
-    format_version.check_array_item("a snapshot", chunk, 2, *range(format_version.OLDEST, format_version.NEWEST + 1))
+    format_version.check_array_item("a snapshot", chunk, 2, *format_version.readable())
     return msgspec.msgpack.decode(chunk, type=SnapshotHeader)
 
 

@@ -4,8 +4,7 @@ The router starts before the frontends of the local shards and stops after them.
 that the node had at that time have caught up. An unsharded service waits for its only group, as any service does. A
 sharded one waits for a limited time, because one shard without a quorum must not keep clients from the others.
 
-Routers exchange `ServiceMessage`s under the ID of the first shard's group, without a replica envelope. With one shard,
-these are the messages that the frontends of earlier releases exchange.
+Routers exchange `ServiceMessage`s under the ID of the first shard's group, without a replica envelope.
 """
 
 from __future__ import annotations

@@ -24,7 +24,6 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry
@@ -183,7 +182,7 @@ class HostedLocalLog:
         if not self._batch:
             if self._is_stopped:
                 return
-            assert self.is_loaded and self._storage.host.format() >= EVENTUAL_FORMAT, "`is_full` was not checked"
+            assert self.is_loaded, "`is_full` was not checked"
             self._driver.persist_lazily(self.group_id, self._take_batch)
             self._driver.when_durable(partial(self._on_durable, self._last_index + 1))
         self._batch.append(record)
@@ -199,10 +198,9 @@ class HostedLocalLog:
             callback()
 
     def is_full(self) -> bool:
-        storage = self._storage
         if self._is_stopped or not self.is_loaded or self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES:
             return True
-        return storage.wal.is_full or storage.host.format() < EVENTUAL_FORMAT
+        return self._storage.wal.is_full
 
     # --- entries -----------------------------------------------------------------------------
 

@@ -38,10 +38,6 @@ from quorate.storage.datadir.atomic_rename import (
 from quorate.storage.disk.api import Disk
 
 IDENTITY_FILE_NAME: Final = "identity.json"
-FORMAT_WITHOUT_PROTOCOL: Final = 2
-"""The format from before the `protocol` field, when only one consensus protocol existed."""
-LEGACY_PROTOCOL: Final = "raft"
-"""The protocol that is assumed when the identity file does not name one."""
 _HEX_128_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -103,12 +99,12 @@ class _IdentityRecord(msgspec.Struct, frozen=True):
     cluster_id: str
     node: int
     incarnation: str
+    protocol: str
     founders: dict[int, str] = {}
     discovered_founders: dict[int, str] = {}
     addresses: dict[int, str] = {}
     voters: list[int] = []
     recovered_from: str = ""
-    protocol: str = LEGACY_PROTOCOL
 
 
 class _FormatHeader(msgspec.Struct, frozen=True):
@@ -384,13 +380,7 @@ def _decode(data: bytes) -> _IdentityRecord:
         raise CorruptIdentityError(f"{IDENTITY_FILE_NAME} is corrupt: {error}") from error
     try:
         version = msgspec.json.decode(payload, type=_FormatHeader).format
-        format_version.check(
-            IDENTITY_FILE_NAME,
-            version,
-            FORMAT_WITHOUT_PROTOCOL,
-            *range(format_version.OLDEST, format_version.NEWEST + 1),
-        )
-        record = msgspec.json.decode(payload, type=_IdentityRecord)
+        format_version.check(IDENTITY_FILE_NAME, version, *format_version.readable())
+        return msgspec.json.decode(payload, type=_IdentityRecord)
     except (msgspec.DecodeError, ValueError) as error:
         raise format_version.undecodable_error(IDENTITY_FILE_NAME, error) from error
-    return record if version >= format_version.OLDEST else msgspec.structs.replace(record, format=format_version.OLDEST)

@@ -77,10 +77,7 @@ CLOSING_BLOCK: Final = 3
 _RECORD_HEADER: Final = struct.Struct("<BIQQI")
 RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
 _STATE_RECORD, _ENTRY_RECORD, _TRUNCATE_RECORD, _COMPACTED_RECORD, _OLDEST_NEEDED_RECORD = 1, 2, 3, 4, 5
-_METADATA_RECORD, _DISCARD_RECORD = 6, 7
-"""These need cluster format 5."""
-_APPLIED_RECORD: Final = 8
-"""This needs cluster format 6."""
+_METADATA_RECORD, _DISCARD_RECORD, _APPLIED_RECORD = 6, 7, 8
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,6 @@ from quorate.cli.common.cluster_dir import (
     node_directory,
     open_cluster,
     remove_cluster,
-    write_metadata,
     write_secrets,
 )
 from quorate.cli.common.errors import CliError
@@ -95,20 +93,6 @@ def test_services_option_cannot_change_an_existing_cluster(tmp_path: Path) -> No
     assert "serves zookeeper,etcd, not etcd" in exc_info.value.message
     assert "`quorate service`" in exc_info.value.message
     assert "--fresh" in exc_info.value.message
-
-
-def test_format_2_directory_serves_only_zookeeper(tmp_path: Path) -> None:
-    (tmp_path / "cluster.toml").write_text(
-        METADATA.replace("format = 3", "format = 2").replace('services = ["etcd"]', "")
-    )
-    with locked_directory(tmp_path):
-        metadata = open_cluster(tmp_path, default_nodes=3)
-        assert metadata.services == ("zookeeper",)
-        with pytest.raises(CliError, match="serves zookeeper, not zookeeper,etcd"):
-            open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3)
-        metadata = replace(metadata, formed=True, enabled=("etcd",))
-        write_metadata(tmp_path, metadata)
-        assert metadata == open_cluster(tmp_path, default_nodes=3)
 
 
 def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
@@ -210,7 +194,7 @@ def test_regular_file_is_rejected_as_directory(tmp_path: Path) -> None:
         ("x = 1", "is not the metadata file of a Quorate cluster"),
         (METADATA.replace('"etcd"', '"redis"'), 'invalid `services` setting: unknown service "redis"'),
         (METADATA.replace('services = ["etcd"]', ""), "`services` setting: must be a list of at least one of"),
-        ("format = 1", "has format 1, but this version of Quorate only supports formats up to 3"),
+        ("format = 1", "has format 1, but this version of Quorate only supports format 3"),
     ],
 )
 def test_invalid_metadata_file_is_rejected(tmp_path: Path, text: str, expected: str) -> None:

@@ -104,7 +104,9 @@ def test_probe_returns_node_info(run: Callable[[Work], None]) -> None:
         node1.admission.members = set()
         info = await probe((HOST, ports[1]), ANONYMOUS_HANDSHAKE, 5)
         local = identity(1)
-        assert info == NodeInfo(WIRE_VERSION, __version__, "orders", "", "raft", 1, incarnation(1), local.address)
+        assert info == NodeInfo(
+            WIRE_VERSION, __version__, "orders", "", "raft", 1, incarnation(1), local.address, local.services
+        )
         assert node1.admission.admitted == [] and node1.events == []
         with pytest.raises(OSError):
             await probe((HOST, ports[0]), ANONYMOUS_HANDSHAKE, 5)

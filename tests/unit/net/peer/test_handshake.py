@@ -18,7 +18,6 @@ from quorate.net.peer.handshake import (
     WIRE_VERSION,
     Handshake,
     LocalIdentity,
-    PeerIdentity,
     make_hello,
     parse_probe_reply,
 )
@@ -30,6 +29,7 @@ from quorate.net.peer.handshake_messages import (
     HelloAck,
     HelloReject,
     NodeInfo,
+    PeerIdentity,
     RejectionCode,
 )
 from quorate.storage.disk.api import DiskFullError
@@ -59,8 +59,9 @@ def test_members_of_same_cluster_admit_each_other() -> None:
     message, ack = node1.handshake.accept(encode(node0.handshake.hello(1, ConnectionPurpose.MESSAGES)))
     assert (message.node, message.purpose) == (0, ConnectionPurpose.MESSAGES)
     assert isinstance(ack, HelloAck)
-    assert node0.handshake.verify_reply(1, encode(ack)) == ack
-    assert node1.admitted == [
+    assert encode(node0.handshake.verify_reply(1, encode(ack))) == encode(ack)
+    assert [peer.is_outgoing for peer in (*node0.admitted, *node1.admitted)] == [True, False]
+    assert msgspec.msgpack.decode(encode(node1.admitted), type=list[PeerIdentity]) == [
         PeerIdentity(
             node=0,
             incarnation=incarnation(0),
@@ -72,10 +73,10 @@ def test_members_of_same_cluster_admit_each_other() -> None:
             joining=False,
             configured_founders=[0, 1],
             formats=(OLDEST, NEWEST),
-            is_outgoing=False,
+            format=OLDEST,
         )
     ]
-    assert node0.admitted == [
+    assert msgspec.msgpack.decode(encode(node0.admitted), type=list[PeerIdentity]) == [
         PeerIdentity(
             node=1,
             incarnation=incarnation(1),
@@ -87,7 +88,7 @@ def test_members_of_same_cluster_admit_each_other() -> None:
             joining=True,
             configured_founders=[],
             formats=(OLDEST, NEWEST),
-            is_outgoing=True,
+            format=OLDEST,
         )
     ]
     assert node0.rejections == node1.rejections == []
@@ -174,7 +175,7 @@ def test_nodes_must_run_the_same_services() -> None:
 
 
 def test_services_may_differ_once_the_group_directory_decides() -> None:
-    member: dict[str, Any] = {"services": ("etcd",), "protocol": "cluster=raft,etcd=paxos", "format": 5}
+    member: dict[str, Any] = {"services": ("etcd",), "protocol": "cluster=raft,etcd=paxos", "cluster_id": CLUSTER_ID}
     handshake = FakePeerAdmission(identity(1, **member)).handshake
     handshake.accept(hello(protocol="raft"))
     assert "runs the protocol paxos" in str(expect_rejection(handshake, hello(protocol="paxos")))
@@ -184,35 +185,12 @@ def test_services_may_differ_once_the_group_directory_decides() -> None:
         assert "node 1 serves etcd" in str(expect_rejection(handshake, hello(cluster_id="")))
 
 
-def test_hello_without_services_defaults_to_zookeeper() -> None:
-    message = msgspec.msgpack.decode(hello())
-    del message["services"]
-    FakePeerAdmission(identity(1)).handshake.accept(encode(message))
-    error = expect_rejection(FakePeerAdmission(identity(1, services=("etcd",))).handshake, encode(message))
-    assert "node 0 serves zookeeper, but node 1 serves etcd" in str(error)
-
-
 def test_wire_version_is_checked_before_other_fields() -> None:
-    first = {
-        "type": "Hello",
-        "wire_version": 1,
-        "cluster": "orders",
-        "protocol": "raft",
-        "node": 0,
-        "incarnation": incarnation(0),
-        "to_node": 1,
-        "purpose": "messages",
-        "admin": "",
-    }
     later = {"type": "Hello", "wire_version": 99, "release": "7.0", "node": "zero", "purpose": "gossip", "cluster": 5}
     handshake = FakePeerAdmission(identity(1)).handshake
-    for body, expected_error in (
-        (first, f"wire version 1, but this node uses {WIRE_VERSION} (Quorate unknown and {__version__})"),
-        (later, f"wire version 99, but this node uses {WIRE_VERSION} (Quorate 7.0 and {__version__})"),
-    ):
-        error = expect_rejection(handshake, encode(body))
-        assert expected_error in str(error)
-        assert error.code is RejectionCode.INCOMPATIBLE
+    error = expect_rejection(handshake, encode(later))
+    assert f"wire version 99, but this node uses {WIRE_VERSION} (Quorate 7.0 and {__version__})" in str(error)
+    assert error.code is RejectionCode.INCOMPATIBLE
 
 
 @pytest.mark.parametrize(
@@ -237,28 +215,6 @@ def test_peer_must_support_local_write_format(
     assert advice in str(error) and error.code is RejectionCode.INCOMPATIBLE
     with pytest.raises(HandshakeError, match=advice):
         admission.handshake.verify_reply(0, ack_from(0, formats=remote_formats))
-
-
-def test_hello_without_formats_defaults_to_format_3() -> None:
-    message = msgspec.msgpack.decode(hello())
-    del message["formats"]
-    admission = FakePeerAdmission(identity(1))
-    admission.handshake.accept(encode(message))
-    assert [peer.formats for peer in admission.admitted] == [(3, 3)]
-
-
-def test_rejections_are_compatible_with_wire_version_1() -> None:
-    class V1Reject(msgspec.Struct, tag="HelloReject"):
-        """The rejection message of wire version 1, which had no code."""
-
-        reason: str
-
-    admission = FakePeerAdmission(identity(1))
-    encoded = encode(admission.handshake.make_rejection(HandshakeError("no", RejectionCode.INCOMPATIBLE)))
-    assert msgspec.msgpack.decode(encoded, type=V1Reject).reason == "no"
-    with pytest.raises(HandshakeError, match="it rejected this node: no"):
-        admission.handshake.verify_reply(0, encode(V1Reject("no")))
-    assert admission.rejections == [(0, RejectionCode.OTHER, "", "no")]
 
 
 def test_unknown_rejection_code_maps_to_other() -> None:
@@ -309,7 +265,9 @@ def test_probe_does_not_require_membership() -> None:
     message, info = admission.handshake.accept(encode(make_hello(anonymous, ANY_NODE, ConnectionPurpose.PROBE)))
     assert message.purpose is ConnectionPurpose.PROBE
     assert admission.admitted == []
-    expected = NodeInfo(WIRE_VERSION, __version__, "orders", CLUSTER_ID, "raft", 1, incarnation(1), identity(1).address)
+    expected = NodeInfo(
+        WIRE_VERSION, __version__, "orders", CLUSTER_ID, "raft", 1, incarnation(1), identity(1).address, ("zookeeper",)
+    )
     assert parse_probe_reply(encode(info)) == expected
     with pytest.raises(HandshakeError, match="it rejected this node: too old") as caught:
         parse_probe_reply(encode(HelloReject("too old", RejectionCode.INCOMPATIBLE)))

@@ -10,6 +10,7 @@ from random import Random
 import msgspec
 import pytest
 
+from quorate.common.runtime.format_version import OLDEST
 from quorate.common.runtime.framing import FrameEncoder
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
@@ -178,7 +179,11 @@ def test_malformed_reply_fails_the_transfer(reply: bytes) -> None:
     source = SnapshotStore(SimulatedDisk())
 
     async def send_invalid_reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(FrameEncoder().encode(HelloAck("0.1", "", 1, incarnation(1), "", f"{FAULTY_PEER}:{PORT}", {})))
+        writer.write(
+            FrameEncoder().encode(
+                HelloAck("0.1", "", 1, incarnation(1), "", f"{FAULTY_PEER}:{PORT}", {}, (OLDEST, OLDEST), OLDEST)
+            )
+        )
         writer.write(len(reply).to_bytes(4, "big") + reply)
 
     async def scenario() -> None:
@@ -200,7 +205,11 @@ def test_unresponsive_receiver_times_out(last_message: str) -> None:
     async def stop_reading(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writers.append(writer)
         if last_message == "HelloAck":
-            writer.write(FrameEncoder().encode(HelloAck("0.1", "", 1, incarnation(1), "", f"{FAULTY_PEER}:{PORT}", {})))
+            writer.write(
+                FrameEncoder().encode(
+                    HelloAck("0.1", "", 1, incarnation(1), "", f"{FAULTY_PEER}:{PORT}", {}, (OLDEST, OLDEST), OLDEST)
+                )
+            )
         writer.transport.pause_reading()  # type: ignore[attr-defined]
 
     async def scenario() -> None:

@@ -175,7 +175,7 @@ def test_stream_promptly_reports_leader_loss_and_the_new_leader() -> None:
     ):
         events = page.next_event("events")
     assert {(event["node"], event["reason"]) for event in elections if event["service"] == "zookeeper"} == {
-        (successor, "lost")
+        (successor, "leader_disconnected")
     }
     page.close()
 

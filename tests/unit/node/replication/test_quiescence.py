@@ -7,10 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.common.runtime.format_version import NEWEST
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import TimingConfig
-from quorate.node.replication import quiescence
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import Remove
 from tests.support.marks import thorough
@@ -128,11 +126,3 @@ def test_groups_sleep_without_a_dead_follower_and_wake_for_its_return(cluster: Z
 def test_membership_change_reaches_sleeping_groups(cluster: ZooKeeperCluster) -> None:
     cluster.change_membership(Remove(0, (cluster.wait_for_leader() + 1) % 3), timeout_s=5)
     assert len(cluster.voters()) == 2
-
-
-def test_nothing_sleeps_before_the_cluster_adopts_the_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quiescence, "QUIESCENCE_FORMAT", NEWEST + 1)
-    cluster = ZooKeeperCluster()
-    cluster.start_all()
-    cluster.pass_time(10)
-    assert not any(group.is_asleep for group in all_groups(cluster))

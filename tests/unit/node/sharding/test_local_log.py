@@ -9,7 +9,6 @@ from typing import TypeVar
 
 import pytest
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from quorate.node.group_manager import HostedService
 from quorate.node.sharding.local_log import MAX_UNSYNCED_BYTES, local_group_of
 from quorate.services.api import FrontendConfig
@@ -98,7 +97,7 @@ def test_isolated_node_replays_its_log_and_keeps_writing(cluster: LocalLogCluste
     cluster.restart()
     host = cluster.router.host
     assert cluster.router.local_state.items == records
-    assert host.format() >= EVENTUAL_FORMAT and not host.local_log.is_full() and host.replicas(0) == [0, 1, 2]
+    assert not host.local_log.is_full() and host.replicas(0) == [0, 1, 2]
     cluster.write(b"alone")
     cluster.restart()
     assert cluster.router.local_state.items == [*records, b"alone"]

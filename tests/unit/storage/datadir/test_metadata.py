@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from random import Random
 
-import msgspec
 import pytest
 from google_crc32c import value
 from hypothesis import given
@@ -184,7 +183,8 @@ def test_data_dir_of_another_node_or_cluster_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "advice"), [(1, "use an older release first"), (NEWEST + 1, "use the newer release again")]
+    ("version", "advice"),
+    [(OLDEST - 1, "use the older release that wrote it"), (NEWEST + 1, "use the newer release again")],
 )
 def test_unsupported_format_error_names_versions_and_remedy(version: int, advice: str) -> None:
     disk = SimulatedDisk()
@@ -193,7 +193,7 @@ def test_unsupported_format_error_names_versions_and_remedy(version: int, advice
         0, b'{"crc32c": %d, "identity": %b}' % (value(content), content)
     )
     with pytest.raises(
-        UnknownFormatError, match=rf"format {version}, but Quorate .* reads formats 2, 3, .* and {NEWEST}\..*{advice}"
+        UnknownFormatError, match=rf"format {version}, but Quorate .* reads format.* {NEWEST}\..*{advice}"
     ):
         Identity.load(disk)
 
@@ -201,7 +201,7 @@ def test_unsupported_format_error_names_versions_and_remedy(version: int, advice
 def test_bit_flip_in_format_number_is_reported_as_corruption() -> None:
     disk = SimulatedDisk()
     Identity.open(disk, "paris", 3, INCARNATION, "raft")
-    offset = disk.read(IDENTITY_FILE_NAME).index(b'"format": 3') + len(b'"format": ')
+    offset = disk.read(IDENTITY_FILE_NAME).index(b'"format": ') + len(b'"format": ')
     disk.flip_bit(IDENTITY_FILE_NAME, 8 * offset)
     with pytest.raises(CorruptIdentityError, match="checksum"):
         Identity.load(disk)
@@ -215,29 +215,6 @@ def test_format_upgrade_is_durable() -> None:
     for seed in range(10):
         with pytest.raises(UnknownFormatError, match="use the newer release again"):
             Identity.load(after_power_loss(disk, Random(seed)))
-
-
-def test_format_2_identity_without_protocol_defaults_to_raft() -> None:
-    disk = SimulatedDisk()
-    identity = Identity.open(disk, "paris", 3, INCARNATION, "zab")
-    identity.record_bootstrap(CLUSTER_ID, {3: INCARNATION})
-    content = msgspec.json.decode(disk.read(IDENTITY_FILE_NAME))["identity"]
-    del content["protocol"]
-    old = msgspec.json.encode({**content, "format": 2})
-    file = b'{"crc32c": %d, "identity": %b}' % (value(old), old)
-    identity_file = disk.open(IDENTITY_FILE_NAME)
-    identity_file.truncate(0)
-    identity_file.write_at(0, file)
-    loaded = load_identity(disk)
-    assert (loaded.protocol, loaded.incarnation, loaded.cluster_id, loaded.founders) == (
-        "raft",
-        INCARNATION,
-        CLUSTER_ID,
-        {3: INCARNATION},
-    )
-    loaded.save_members({3: "a:1"}, [3])
-    last = load_identity(disk)
-    assert (last.protocol, last.cluster_id, last.addresses) == ("raft", CLUSTER_ID, {3: "a:1"})
 
 
 def test_edited_file_is_reported_as_corrupt() -> None:

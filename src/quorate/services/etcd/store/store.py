@@ -456,7 +456,7 @@ class EtcdStore:
         while self._paused_command is not None:
             yield TURN_WORK
         start_cost = self._apply_cost
-        result = self._transact(request, may_pause=True)
+        result = self._transact(request)
         if not isinstance(result, Result):
             yield self._apply_cost - start_cost
             result = yield from result
@@ -650,19 +650,15 @@ class EtcdStore:
         self._apply_cost += len(raw_command) // TXN_BYTES_PER_COST_UNIT
         if not self._accepts_puts and put_bytes(request):
             return self._reject(EtcdError.NO_SPACE)
-        return self._transact(request, may_pause=self.cluster_format >= 4)
+        return self._transact(request)
 
-    def _transact(self, request: pb.TxnRequest, *, may_pause: bool) -> Result | Steps[Result]:
-        """Evaluate and execute a transaction.
-
-        If `may_pause` is set, large compares run in steps. Otherwise they are rejected, to match older replicas in a
-        cluster whose format version is below 4.
-        """
+    def _transact(self, request: pb.TxnRequest) -> Result | Steps[Result]:
+        """Evaluate and execute a transaction. Large compares run in steps."""
         planner = TxnPlanner(self._keyspace)
         try:
             plan = planner.plan(request)
         except EtcdRequestError as rejection:
-            if may_pause and rejection.error is EtcdError.TOO_MUCH_TO_COMPARE:
+            if rejection.error is EtcdError.TOO_MUCH_TO_COMPARE:
                 return self._transact_in_steps(request)
             return self._reject(rejection.error)
         finally:

@@ -294,13 +294,12 @@ def large_range(store: EtcdStore, monkeypatch: pytest.MonkeyPatch) -> pb.Compare
     """Return a compare that holds for 20 keys, which is too many to compare in one step."""
     for name, value in {"MAX_COMPARE_COST": 5, "COMPARE_COST_PER_STEP": 3, "MAX_STEPPED_COMPARE_COST": 70}.items():
         monkeypatch.setattr(f"quorate.services.etcd.store.txn.{name}", value)
-    store.cluster_format = 4
     for number in range(20):
         put(store, b"k%02d" % number, b"old")
     return compare(b"k", b"l", target=pb.Compare.VERSION, version=1)
 
 
-def test_large_compares_run_in_steps_from_format_4_on(store: EtcdStore, large_range: pb.Compare) -> None:
+def test_large_compares_run_in_steps(store: EtcdStore, large_range: pb.Compare) -> None:
     write = pb.PutRequest(key=b"done", value=b"1")
     absent = compare(b"x", target=pb.Compare.VERSION, version=1)
     nested = [pb.TxnRequest(compare=[item]) for item in (absent, large_range, absent)]
@@ -310,9 +309,6 @@ def test_large_compares_run_in_steps_from_format_4_on(store: EtcdStore, large_ra
     assert response.succeeded and keys_and_values(store, b"done") == [(b"done", b"1")]
     assert [item.response_txn.succeeded for item in response.responses[:3]] == [False, True, False]
     assert txn(store, write, compare=(large_range,) * 4) is EtcdError.TOO_MUCH_TO_COMPARE
-    store.cluster_format = 3
-    assert txn(store, write, compare=(large_range,)) is EtcdError.TOO_MUCH_TO_COMPARE
-    store.cluster_format = 4
     put(store, b"k19")
     assert not txn(store, write, compare=(large_range,) * 2).succeeded
 
