@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import importlib.util
 import json
 import os
 import subprocess
@@ -20,10 +19,10 @@ from pydantic import BaseModel, Field, SecretStr, computed_field
 
 import quorate
 from quorate import crdt
+from tests.support.programs import require_modules
 
 pytestmark = [
     pytest.mark.thorough,
-    pytest.mark.skipif(not importlib.util.find_spec("schemathesis"), reason="needs schemathesis: run `make thorough`"),
 ]
 
 HOOKS = """
@@ -134,6 +133,7 @@ class Cart(quorate.EventualObject):
 
 
 def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
+    require_modules("schemathesis")
     with quorate.Server(objects=[Stock, Order, Cart, place_order]) as server:
         with quorate.Objects(server.objects) as shop:  # so that the lists are never empty
             shop.call(Stock.take, "apples", 0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.programs import require_program
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
-CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TIMEOUT_MS = 60_000
 
@@ -64,7 +63,7 @@ def shop_during_partition(page: Page) -> None:
     expect_text(page, "#merge [data-key=milk]", "The add wins")
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="chromium is missing: run scripts/install-peers.sh")
+@pytest.mark.needs("chromium")
 def test_minority_rejects_purchases_and_carts_merge_after_healing(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / "examples/shop/cap_demo.py"), "--page", "0"]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
@@ -74,7 +73,9 @@ def test_minority_rejects_purchases_and_carts_merge_after_healing(tmp_path: Path
             assert demo.stdout is not None
             url = next(line for line in demo.stdout if "Ctrl-C" in line).split()[0]
             with playwright.sync_playwright() as driver:
-                page = driver.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"]).new_page()
+                page = driver.chromium.launch(
+                    executable_path=require_program("chromium"), args=["--no-sandbox"]
+                ).new_page()
                 page.on("pageerror", lambda error: errors.append(error))
                 page.goto(url)
                 shop_during_partition(page)

@@ -6,7 +6,6 @@ import itertools
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import threading
@@ -29,7 +28,6 @@ from tests.support.consul_http import call_consul
 from tests.support.e2e import bank
 from tests.support.e2e.cart_cluster import call, start_cluster, start_nodes
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
-from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.up_command import UpCommand
 from tests.support.etcd.servers import require_etcd, running_etcdctl
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -39,8 +37,7 @@ from tests.support.zookeeper.curator import HAS_CURATOR, JAVA
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Locator, Page, Route
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
-CHROMIUM = shutil.which("chromium")
+pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.needs("chromium")]
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "services" / "web" / "console"
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
@@ -50,8 +47,6 @@ OWNERS = ["ann", "bob", "cat", "dan"]
 @pytest.fixture(scope="module")
 def up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCommand]:
     """Start a cluster that does not restart killed nodes."""
-    if CHROMIUM is None:
-        pytest.skip("the console was not tested because chromium is missing: run scripts/install-peers.sh")
     command = UpCommand(tmp_path_factory.mktemp("console"))
     command.start("--no-restart")
     command.wait_until_ready()
@@ -63,7 +58,7 @@ def up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCommand]:
 def browser(up: UpCommand) -> Iterator[Browser]:
     with playwright.sync_playwright() as driver:
         # Chromium's sandbox does not work as root, which is the usual user in containers.
-        browser = driver.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=["--no-sandbox"])
         yield browser
         browser.close()
 
@@ -371,16 +366,15 @@ def test_kazoo_semaphore_waiters_are_not_holders(operator: Page, kazoo: Any) -> 
     check_semaphore(operator, "/pool", contend, OWNERS)
 
 
+@pytest.mark.needs("javac", *JARS)
 def test_curator_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page, start_holder: Any) -> None:
-    if not HAS_CURATOR:
-        pytest.skip("NOT TESTED WITH CURATOR: run scripts/install-peers.sh")
     program = ROOT / "tests" / "compat" / "zookeeper" / "CuratorSemaphore.java"
     command = [*JAVA, str(program), f"127.0.0.1:{up.ports['zookeeper']}", "/curator", "2"]
     check_semaphore(operator, "/curator", lambda owner: start_holder([*command, owner]), OWNERS)
 
 
 def test_consul_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page, start_holder: Any) -> None:
-    command = [find_program("consul"), "lock", f"-http-addr=127.0.0.1:{up.ports['consul']}", "-n=2", "-pass-stdin"]
+    command = [require_program("consul"), "lock", f"-http-addr=127.0.0.1:{up.ports['consul']}", "-n=2", "-pass-stdin"]
     # Consul's waiters race for a free permit, so there is only one.
     owners = OWNERS[:3]
     check_semaphore(operator, "slots", lambda owner: start_holder([*command, f"-name={owner}", "slots", "cat"]), owners)

@@ -17,12 +17,12 @@ import pytest
 
 import quorate
 from tests.support.e2e.cluster import eventually, running
-from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
 from tests.support.e2e.kubernetes import ApiError, ApiServer
 from tests.support.e2e.stateful_set import TIMEOUT_S, StatefulSet, render
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
+from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(900)]
 
@@ -32,7 +32,7 @@ SERVICE = "quorate.quorate.svc"
 
 def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: Path) -> None:
     objects = render(MANIFESTS)
-    find_program("kube-apiserver")
+    require_program("kube-apiserver")
     [node] = make_cluster(1, services=("etcd",)).start().nodes
     # The controller that creates each namespace's service account does not run.
     flags = ["--disable-admission-plugins=ServiceAccount"]
@@ -66,7 +66,7 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
 
 
 def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None:
-    find_program("kubectl")
+    require_program("kubectl")
     run_isolated(operate_pods, tmp_path)
 
 
@@ -180,7 +180,7 @@ def add_node(pods: StatefulSet, manifests: Path, acknowledged: list[str]) -> Non
 
 
 def test_pods_recover_from_a_full_restart_rescaling_and_a_restore(tmp_path: Path) -> None:
-    find_program("kubectl")
+    require_program("kubectl")
     run_isolated(recover_pods, tmp_path)
 
 
@@ -241,7 +241,13 @@ def assert_greeting(pods: StatefulSet) -> None:
 
 
 def test_compose_services_form_a_cluster(tmp_path: Path) -> None:
-    command = [find_program("docker-compose"), "-f", str(ROOT / "deploy" / "compose.yaml"), "config", "--format=json"]
+    command = [
+        require_program("docker-compose"),
+        "-f",
+        str(ROOT / "deploy" / "compose.yaml"),
+        "config",
+        "--format=json",
+    ]
     (tmp_path / "compose.json").write_bytes(subprocess.check_output(command))
     run_isolated(start_compose_services, tmp_path)
 

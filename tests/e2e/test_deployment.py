@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 import textwrap
@@ -62,7 +61,8 @@ $ retry grep '"peer","user":"".*"connect"' /var/lib/quorate/audit.log
 
 @pytest.mark.thorough
 @pytest.mark.processes
-@pytest.mark.skipif(not can_isolate() or shutil.which("ip") is None, reason="needs `ip` and user namespaces")
+@pytest.mark.needs("ip", "unshare")
+@pytest.mark.skipif(not can_isolate(), reason="needs user namespaces")
 def test_documented_cluster_is_secured_and_exports_the_monitored_metrics(tmp_path: Path) -> None:
     page, metrics = tmp_path / "page.md", tmp_path / "metrics.txt"
     page.write_text(ACCESS_CHECKS.replace("$METRICS_FILE", str(metrics)), encoding="utf-8")

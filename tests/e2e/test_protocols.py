@@ -7,7 +7,6 @@ The other tests in this directory use the default protocols. To run all of them 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import threading
 
@@ -54,7 +53,7 @@ class EtcdCounter:
         return result.stdout if result.returncode == 0 else ""
 
 
-@pytest.mark.skipif(shutil.which("etcdctl") is None, reason="etcdctl is not installed: run scripts/install-peers.sh")
+@pytest.mark.needs("etcdctl")
 @pytest.mark.parametrize("protocol", thorough("paxos", "zab"))
 def test_no_write_is_lost_across_kills_membership_changes_and_restart(make_cluster: MakeCluster, protocol: str) -> None:
     cluster = make_cluster(services=("zookeeper", "etcd"), settings=SMALL_STORAGE, protocol=protocol).start()

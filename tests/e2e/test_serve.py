@@ -143,12 +143,12 @@ def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Pa
 
 
 @pytest.mark.thorough
-def test_shop_demo_totals_are_consistent_only_with_transactions() -> None:
+def test_shop_demo_totals_are_consistent_only_with_transactions(request: pytest.FixtureRequest) -> None:
     ports = PortReservation()
     [page] = ports.take(1)
-    ports.release()
+    request.addfinalizer(ports.release)
     command = [sys.executable, str(SHOP.with_name("demo.py")), "--seconds", "15", "--kill-every", "5"]
-    options = ["--port", str(find_port_block(NODES, (0, 1000, 2000))), "--page", str(page)]
+    options = ["--port", str(ports.take_block(NODES, (0, 1000, 2000))), "--page", str(page)]
     output = subprocess.run([*command, *options], capture_output=True, text=True, timeout=300, check=True).stdout
     with_transactions, second_verdict, third_verdict = re.findall(
         r"bought [1-9][0-9]*, refused [1-9][0-9]*: (.*)", output

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,9 +20,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(
-        shutil.which("etcdctl") is None, reason="etcdctl is not installed: run scripts/install-peers.sh"
-    ),
+    pytest.mark.needs("etcdctl"),
 ]
 
 SERVICES = ("zookeeper", "etcd")

@@ -13,14 +13,14 @@ import pytest
 from tests.support.consul.cli import Cli
 from tests.support.consul.servers import SERVERS, background
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
-from tests.support.e2e.conda_programs import find_program
+from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.thorough, pytest.mark.processes, pytest.mark.parametrize("server", SERVERS, scope="module")]
 
 
 @pytest.fixture(scope="module")
 def consul(server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cli]:
-    find_program("consul")
+    require_program("consul")
     with SERVERS[server](tmp_path_factory.mktemp(server)) as agent:
         yield Cli(agent)
 
@@ -142,7 +142,7 @@ def test_snapshot(consul: Cli, tmp_path: Path) -> None:
 
 
 def test_acl(server: str, tmp_path: Path) -> None:
-    find_program("consul")
+    require_program("consul")
     with SERVERS[server](tmp_path, acl={"default_policy": "deny"}) as agent:
 
         def bootstrap() -> str:  # Consul starts in a legacy ACL mode, and leaves it shortly after the election.

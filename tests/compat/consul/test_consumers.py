@@ -22,9 +22,9 @@ import pytest
 
 from tests.support.consul.servers import Agent, agent_of, background
 from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually
-from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.vault import TIMEOUT_S, find_active, unsealed_vaults
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.thorough, pytest.mark.processes]
 
@@ -139,7 +139,11 @@ def test_traefik_follows_the_catalog_and_the_keys(
     datacenter: Datacenter, backend: int, ports: PortReservation, tmp_path: Path
 ) -> None:
     [port], agent = ports.take(1), datacenter.used
-    command = [find_program("traefik"), f"--entrypoints.web.address=127.0.0.1:{port}", "--global.checknewversion=false"]
+    command = [
+        require_program("traefik"),
+        f"--entrypoints.web.address=127.0.0.1:{port}",
+        "--global.checknewversion=false",
+    ]
     command += ["--providers.providersthrottleduration=100ms", f"--providers.consul.endpoints={agent.address}"]
     catalog = [f"endpoint.address={agent.address}", "watch=true", "exposedbydefault=false", "refreshinterval=1h"]
     command += [f"--providers.consulcatalog.{option}" for option in catalog]
@@ -178,7 +182,7 @@ def test_prometheus_discovers_targets(datacenter: Datacenter, ports: PortReserva
     discovery = {"server": datacenter.used.address, "tags": ["metrics"], "refresh_interval": "1s"}
     config = tmp_path / "prometheus.yml"
     config.write_text(json.dumps({"scrape_configs": [{"job_name": "consul", "consul_sd_configs": [discovery]}]}))
-    command = [find_program("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={tmp_path / 'tsdb'}"]
+    command = [require_program("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={tmp_path / 'tsdb'}"]
 
     def targets() -> set[str]:
         active = (fetch(port, "/api/v1/targets") or {}).get("data", {}).get("activeTargets", [])
@@ -197,7 +201,7 @@ def test_prometheus_discovers_targets(datacenter: Datacenter, ports: PortReserva
 
 def test_dig_resolves_services_and_drops_those_of_a_dead_node(datacenter: Datacenter) -> None:
     def dig(*arguments: str, agent: Agent = datacenter.used) -> list[str]:
-        command = [find_program("dig"), "@127.0.0.1", "-p", str(agent.dns_port), "+short"]
+        command = [require_program("dig"), "@127.0.0.1", "-p", str(agent.dns_port), "+short"]
         return subprocess.run([*command, *arguments], capture_output=True, text=True, check=True).stdout.splitlines()
 
     def ports(*arguments: str, agent: Agent = datacenter.used) -> set[str]:

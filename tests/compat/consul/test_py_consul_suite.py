@@ -5,7 +5,6 @@ Only the source distribution contains the tests, so pip downloads it into a cach
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import subprocess
@@ -14,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.conda_programs import find_program
 from tests.support.etcd.python_etcd3 import parse_outcomes
 from tests.support.paths import ROOT
+from tests.support.programs import require_modules, require_program
 
 RELEASE = "1.8.0"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-py-consul"
@@ -38,17 +37,13 @@ pytestmark = [
     pytest.mark.thorough,
     pytest.mark.processes,
     pytest.mark.timeout(TIMEOUT_S),
-    pytest.mark.skipif(
-        not all(map(importlib.util.find_spec, ("aiohttp", "requests"))),
-        reason="PY-CONSUL'S TEST SUITE WAS NOT RUN: pip install --editable '.[thorough]'",
-    ),
 ]
 
 
 @pytest.fixture(scope="module")
 def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of the client and its tests."""
-    find_program("consul")
+    require_program("consul")
     archive = CACHE / f"py_consul-{RELEASE}.tar.gz"
     pip = [sys.executable, "-m", "pip", "--quiet"]
     if not archive.exists():
@@ -72,7 +67,7 @@ def run_module(suite: Path, module: str, server: str) -> set[str]:
     report = suite / f"{server}.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
     command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py"]
-    path = os.pathsep.join([str(Path(find_program("consul")).parent), *os.get_exec_path()])
+    path = os.pathsep.join([str(Path(require_program("consul")).parent), *os.get_exec_path()])
     environment = {**os.environ, "CONSUL_SERVER": server, "PATH": path, "PYTHONPATH": str(CACHE / "plugins")}
     result = subprocess.run(command, cwd=suite, env=environment, capture_output=True, text=True, check=False)
     print(f"{module} on {server}:", result.stdout, result.stderr)
@@ -81,6 +76,7 @@ def run_module(suite: Path, module: str, server: str) -> set[str]:
 
 @pytest.mark.parametrize("module", MODULES)
 def test_what_passes_on_consul_passes_on_quorate(suite: Path, module: str) -> None:
+    require_modules("aiohttp", "requests")
     expected = run_module(suite, module, "consul")
     assert expected
     assert expected - run_module(suite, module, "quorate") <= OUT_OF_SCOPE.keys()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import os
 
 import pytest
 
@@ -14,8 +13,6 @@ from tests.support.etcd.servers import EtcdApiCluster, etcdctl
 from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
-
-CHECK_PERF = os.environ.get("ETCDCTL_CHECK_PERF")
 
 
 @pytest.fixture
@@ -482,7 +479,7 @@ def test_error_messages_match_etcd(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.skipif(not CHECK_PERF, reason="takes a minute per server; set ETCDCTL_CHECK_PERF=1 to run it")
+@pytest.mark.soak
 def test_check_perf(quorate: EtcdApiCluster) -> None:
     result = etcdctl(quorate.endpoints, "check", "perf", "--load=s", timeout_s=180)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd.etcdctl_sessions import Session, compare
-from tests.support.etcd.servers import Etcd, Quorate, require_etcd
-from tests.support.fixtures.client_servers import etcd_35
+from tests.support.etcd.servers import Etcd, Quorate
+from tests.support.fixtures.client_servers import etcd_34, etcd_35
 from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
@@ -106,11 +106,8 @@ ONLY_3_5 = ("auth status",)
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", [*thorough("3.4"), "3.5"])
 def test_user_and_role_commands_match_etcd(version: str, tmp_path: Path) -> None:
-    if version == "3.5":
-        program, client = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
-    else:
-        require_etcd()
-        program, client = "etcd", "etcdctl"
+    path = etcd_35() if version == "3.5" else etcd_34()
+    program, client = str(path), str(path.with_name("etcdctl"))
     with (
         Etcd(tmp_path / "etcd", program=program, options=["--bcrypt-cost", "4"]) as etcd,
         Quorate(tmp_path / "quorate", settings={"etcd": {"bcrypt_cost": 4}}) as quorate,

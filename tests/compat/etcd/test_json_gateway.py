@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import ssl
 import subprocess
 from collections.abc import Iterator
@@ -28,6 +27,7 @@ from tests.support.etcd.servers import Etcd, EtcdApiCluster, require_etcd
 from tests.support.fixtures.client_servers import etcd_35
 from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.grpc_tls import server_context
+from tests.support.programs import require_program
 
 PUT, RANGE, TXN, WATCH = "/v3/kv/put", "/v3/kv/range", "/v3/kv/txn", "/v3/watch"
 IDENTITY_FIELDS = ("cluster_id", "member_id", "raft_term")
@@ -319,8 +319,7 @@ def test_one_tls_port_serves_grpc_http1_and_http2(tmp_path: Path) -> None:
         client = HTTPSConnection(server, timeout=20, context=context)
         assert b'"value":"Yg=="' in send_request(server, RANGE, '{"key":"YQ=="}', client).read()
         client.close()
-        if shutil.which("curl") is None:
-            pytest.skip("HTTP/2 NOT TESTED: curl is not installed")
+        require_program("curl")
         curl = ["curl", "-sS", "--max-time", "20", "--cacert", str(ca), "-w", " by HTTP/%{http_version}"]
         command = [*curl, f"https://{server}{RANGE}", "-d", '{"key":"YQ=="}']
         result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)

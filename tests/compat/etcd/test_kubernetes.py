@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from tests.support.e2e.cluster import Cluster, eventually
-from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.kubernetes import TIMEOUT_S, ApiError, ApiServer
 from tests.support.etcd.json_client import fetch
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(1200)]
 
@@ -55,7 +55,7 @@ def etcd_urls(cluster: Cluster) -> list[str]:
 
 @pytest.fixture
 def cluster(make_cluster: MakeCluster) -> Cluster:
-    find_program("kube-apiserver")
+    require_program("kube-apiserver")
     return make_cluster(3, SETTINGS, services=("etcd",)).start()
 
 
@@ -217,7 +217,7 @@ def test_kubeadm_accepts_the_version(cluster: Cluster, tmp_path: Path) -> None:
         config.write_text("\n---\n".join(map(json.dumps, documents)))
         # This machine is not a Kubernetes node, so other checks fail. Ignored errors are printed as warnings.
         options = ["--dry-run", "--ignore-preflight-errors=all", f"--config={config}", "--v=1"]
-        command = [find_program("kubeadm"), "init", "phase", "preflight", *options]
+        command = [require_program("kubeadm"), "init", "phase", "preflight", *options]
         environment = {"KUBEADM_INIT_DRYRUN_DIR": str(tmp_path)}
         result = subprocess.run(
             command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False

@@ -1,13 +1,12 @@
 """Tests that every test of python-etcd3's unmodified suite that passes against etcd also passes against Quorate.
 
-    PYTHON_ETCD3=1 pytest tests/compat/etcd/test_python_etcd3.py      run the suite against Quorate (takes minutes)
+    pytest tests/compat/etcd/test_python_etcd3.py                     run the suite against Quorate (takes minutes)
 
 `python -m tests.support.etcd.python_etcd3` also runs the suite against etcd and prints the differences.
 """
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -50,7 +49,7 @@ def test_document_states_the_result_for_the_tested_release() -> None:
     assert documented_test_count() > 0
 
 
-@pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="takes minutes; set PYTHON_ETCD3=1 to run it")
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(SUITE_TIMEOUT_S + 60)
 def test_all_tests_documented_as_passing_still_pass(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +18,7 @@ from quorate.net.grpc.api import Call, Method, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.status import Code
 from tests.support.net.grpc_echo_service import TIMEOUT_S, EchoService, ServerThread
+from tests.support.programs import report_missing, require_program
 
 GRPC_JS = "@grpc/grpc-js@1"
 NPM_TIMEOUT_S = 60.0
@@ -28,13 +28,6 @@ NPM_TIMEOUT_S = 60.0
 def server() -> Iterator[ServerThread]:
     with ServerThread(ServerOptions(drain_timeout_s=1.0)) as running:
         yield running
-
-
-def require_tool(name: str) -> str:
-    path = shutil.which(name)
-    if path is None:
-        pytest.skip(f"NOT TRIED WITH {name.upper()}: run scripts/install-peers.sh to run this test")
-    return path
 
 
 def run(
@@ -53,7 +46,7 @@ def curl(server: ServerThread, path: str, directory: Path, message: bytes | None
     """Send a request with curl, and return the printed headers and trailers, and the body."""
     body = directory / "body"
     body.write_bytes(b"")
-    command = [require_tool("curl"), "-sS", "--http2-prior-knowledge", "-D", "-", "-o", str(body), *options]
+    command = [require_program("curl"), "-sS", "--http2-prior-knowledge", "-D", "-", "-o", str(body), *options]
     if message is not None:
         (directory / "question").write_bytes(message)
         command += ["--data-binary", f"@{directory / 'question'}"]
@@ -106,7 +99,9 @@ def test_curl_receives_descriptive_errors(
 
 
 def test_curl_with_http_1_is_disconnected(server: ServerThread) -> None:
-    result = run(require_tool("curl"), "-sS", "--http1.1", "--max-time", "20", f"http://{server.target}/test.Echo/Echo")
+    result = run(
+        require_program("curl"), "-sS", "--http1.1", "--max-time", "20", f"http://{server.target}/test.Echo/Echo"
+    )
     assert result.returncode not in (0, 28)
 
 
@@ -118,7 +113,7 @@ def test_nghttp_accepts_frames_and_trailers(server: ServerThread, tmp_path: Path
     request_body.write_bytes(encode_message(bytes(100_000)))
     url = f"http://{server.target}/test.Echo/Echo"
     fields = ("-H:method: POST", "-Hcontent-type: application/grpc", "-Hte: trailers")
-    result = run(require_tool("nghttp"), "-v", "--null-out", *fields, "-d", request_body, url, url, "-m", "3")
+    result = run(require_program("nghttp"), "-v", "--null-out", *fields, "-d", request_body, url, url, "-m", "3")
     assert result.returncode == 0, result.stderr
     assert result.stdout.count("grpc-status: 0") == 6
     assert "error_code=NO_ERROR" in result.stdout
@@ -143,7 +138,7 @@ class FakeEtcdService(EchoService):
 
 
 def test_etcdctl_calls_and_reads_statuses() -> None:
-    etcdctl = require_tool("etcdctl")
+    etcdctl = require_program("etcdctl")
     with ServerThread(ServerOptions(drain_timeout_s=1.0), service=FakeEtcdService()) as server:
         result = run(etcdctl, "--endpoints", server.target, "put", "key", "value")
         assert (result.returncode, result.stdout) == (0, "OK\n"), result.stderr
@@ -163,21 +158,20 @@ def test_etcdctl_calls_and_reads_statuses() -> None:
 def grpc_js(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A temporary directory in which grpc-js is installed for Node.js."""
     directory = tmp_path_factory.mktemp("grpc-js")
-    npm = shutil.which("npm")
-    require_tool("node")
+    npm = require_program("npm")
+    require_program("node")
     try:
-        assert npm is not None
         result = run(npm, "install", "--no-audit", "--no-fund", GRPC_JS, directory=directory, timeout_s=NPM_TIMEOUT_S)
         assert result.returncode == 0
     except (AssertionError, subprocess.TimeoutExpired):
-        pytest.skip(f"NOT TRIED WITH {GRPC_JS}: npm or its registry cannot be reached")
+        report_missing(f"{GRPC_JS}, which npm could not fetch")
     return directory
 
 
 @pytest.mark.thorough
 def test_grpc_js_makes_unary_and_streaming_calls(server: ServerThread, grpc_js: Path) -> None:
     script = Path(__file__).with_name("grpc_js_client.js")
-    result = run(require_tool("node"), script, server.target, directory=grpc_js)
+    result = run(require_program("node"), script, server.target, directory=grpc_js)
     assert result.returncode == 0, result.stderr
     results = dict(json.loads(line) for line in result.stdout.splitlines())
     assert results == {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from kazoo.security import CREATOR_ALL_ACL
 
 import quorate
 from tests.support.e2e.cluster import READY_TIMEOUT_S
+from tests.support.programs import require_modules
 
 ZKCLI = Path("/usr/share/zookeeper/bin/zkCli.sh")
 
@@ -41,7 +41,7 @@ def connect(hosts: str, **options: Any) -> Iterator[KazooClient]:
 
 
 def test_kazoo_authenticates_with_sasl(sasl_server: str) -> None:
-    pytest.importorskip("puresasl", reason="NOT TESTED WITH SASL: pip install pure-sasl")
+    require_modules("puresasl")
     options = {"mechanism": "DIGEST-MD5", "username": "bob", "password": "bob-password"}
     with connect(sasl_server, sasl_options=options) as bob:
         bob.create("/a", acl=CREATOR_ALL_ACL)
@@ -49,7 +49,7 @@ def test_kazoo_authenticates_with_sasl(sasl_server: str) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.skipif(not (ZKCLI.exists() and shutil.which("java")), reason="NOT TESTED WITH zkCli.sh: it is missing")
+@pytest.mark.needs("java", ZKCLI)
 @pytest.mark.parametrize("password", ["bob-password", "wrong"])
 def test_java_client_authenticates_with_sasl(sasl_server: str, tmp_path: Path, password: str) -> None:
     jaas = tmp_path / "client.conf"

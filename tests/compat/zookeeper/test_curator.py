@@ -13,7 +13,7 @@ from tests.support.zookeeper.curator import HAS_CURATOR, JAVA
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(not HAS_CURATOR, reason="NOT TESTED WITH CURATOR: run scripts/install-peers.sh"),
+    pytest.mark.needs("javac", *JARS),
 ]
 
 

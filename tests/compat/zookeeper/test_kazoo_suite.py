@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import kazoo
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.programs import require_modules
 
 MODULES = sorted((Path(kazoo.__file__).parent / "tests").glob("test_*.py"))
 TIMEOUT_S = 1200
@@ -22,15 +22,12 @@ pytestmark = [
     pytest.mark.thorough,
     pytest.mark.processes,
     pytest.mark.timeout(TIMEOUT_S),
-    pytest.mark.skipif(
-        not MODULES or not all(map(importlib.util.find_spec, ("eventlet", "gevent", "objgraph", "puresasl"))),
-        reason="KAZOO'S TEST SUITE WAS NOT RUN: pip install --editable '.[thorough]'",
-    ),
 ]
 
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.stem)
 def test_kazoo_module_passes(module: Path, tmp_path: Path) -> None:
+    require_modules("eventlet", "objgraph", "puresasl")
     report = tmp_path / "report.xml"
     # An empty configuration file keeps this project's pytest settings away from kazoo's tests.
     (tmp_path / "pytest.ini").touch()

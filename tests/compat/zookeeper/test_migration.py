@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import shutil
 from pathlib import Path
 
 import pytest
@@ -25,7 +24,7 @@ from tests.support.zookeeper.reference_server import JAR
 pytestmark = [
     pytest.mark.thorough,
     pytest.mark.processes,
-    pytest.mark.skipif(not (JAR.exists() and shutil.which("java")), reason="needs Debian's package zookeeper"),
+    pytest.mark.needs("java", JAR),
 ]
 
 

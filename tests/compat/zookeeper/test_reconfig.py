@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import struct
 import subprocess
 import threading
@@ -174,10 +173,7 @@ def test_bulk_request_replaces_the_node_that_serves_it(make_cluster: MakeCluster
 
 
 @pytest.mark.thorough
-@pytest.mark.skipif(
-    shutil.which("javac") is None or not all(jar.exists() for jar in JARS),
-    reason="NOT TESTED WITH CURATOR: run scripts/install-peers.sh",
-)
+@pytest.mark.needs("javac", *JARS)
 def test_curator_follows_the_members(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3, SETTINGS).start()
     leader = cluster.leader()

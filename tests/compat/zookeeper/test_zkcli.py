@@ -33,7 +33,7 @@ UNORDERED_LINES = re.compile(r"(?m)(^(server\.\d+=|ip: |digest: |super: ).*\n)+"
 pytestmark = [
     pytest.mark.thorough,
     pytest.mark.processes,
-    pytest.mark.skipif(not ZKCLI.exists(), reason="NOT TESTED WITH zkCli.sh: run scripts/install-peers.sh"),
+    pytest.mark.needs("java", ZKCLI),
 ]
 
 

@@ -8,7 +8,6 @@ sync inline, and with delayed syncs, where they sync in a thread.
 from __future__ import annotations
 
 import re
-import shutil
 import struct
 import subprocess
 from collections import Counter
@@ -34,6 +33,7 @@ from tests.support.e2e.durability_claims import REQUIRED_CLAIM_KINDS
 from tests.support.e2e.strace import strace
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.marks import thorough
+from tests.support.programs import require_program
 
 MARKER = re.compile(rb"marker-\d{6}")
 WRITES_PER_CLIENT = 25
@@ -41,12 +41,12 @@ NO_DELAY, SLOW = (0, 0, 0), (30_000, 8_000, 8_000)
 """The delay added to every sync on each node, in microseconds."""
 
 
-def strace_skip_reason() -> str:
-    """Return the reason why strace cannot be used here, or "" if it can."""
-    if shutil.which("strace") is None:
-        return "strace is not installed"
+@pytest.fixture
+def working_strace() -> None:
+    require_program("strace")
     result = subprocess.run(["strace", "-f", "-o", "/dev/null", "true"], capture_output=True, text=True, check=False)
-    return f"strace cannot trace: {result.stderr.strip()}" if result.returncode else ""
+    if result.returncode:
+        pytest.skip(f"strace cannot trace: {result.stderr.strip()}")
 
 
 # --- real nodes -------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ def write_on_all(cluster: Cluster, zxids: dict[bytes, int]) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(bool(strace_skip_reason()), reason=strace_skip_reason())
+@pytest.mark.usefixtures("working_strace")
 @pytest.mark.parametrize(
     ("protocol", "slow_syncs_us"),
     [

@@ -23,8 +23,8 @@ from quorate.node.backup.destination import Job, run_job
 from quorate.storage.backup import BackupEncoder, BackupHeader, BackupReceiver
 from tests.support.deploy_metrics import DEPLOY
 from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually, fail, pause, quorate, succeed
-from tests.support.e2e.conda_programs import find_program
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.programs import require_modules, require_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 
@@ -45,7 +45,9 @@ class Seaweed:
 
 @pytest.fixture
 def seaweed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Seaweed]:
-    s3fs = pytest.importorskip("s3fs", reason="NOT TESTED WITH S3: install the s3 extra")
+    require_modules("s3fs")
+    import s3fs
+
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "operator")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "correct horse")
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
@@ -56,7 +58,7 @@ def seaweed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Seaweed
     reservation = PortReservation()
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = dict(zip(names, reservation.take(len(names)), strict=True))
-    command = [find_program("weed"), "server", "-s3", "-ip=127.0.0.1", "-dir=weed", "-s3.config=s3.json"]
+    command = [require_program("weed"), "server", "-s3", "-ip=127.0.0.1", "-dir=weed", "-s3.config=s3.json"]
     command += ["-s3.port.iceberg=0", "-master.volumeSizeLimitMB=256", "-volume.max=100", "-volume.minFreeSpace=0"]
     command += [f"-{name}={port}" for name, port in ports.items()]
     endpoint = f"http://127.0.0.1:{ports['s3.port']}"
@@ -129,7 +131,7 @@ def assert_alerts(cluster: Cluster, expected: tuple[str, ...]) -> None:
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
     path = cluster.directory / "alerts.json"
     path.write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
-    succeed(subprocess.run([find_program("promtool"), "test", "rules", path], capture_output=True, text=True))
+    succeed(subprocess.run([require_program("promtool"), "test", "rules", path], capture_output=True, text=True))
 
 
 def read_tree(cluster: Cluster) -> dict[str, object]:
@@ -204,7 +206,7 @@ def test_commands_accept_urls(make_cluster: MakeCluster, seaweed: Seaweed, monke
 
 
 def test_alerts_fire_if_no_backup_ever_succeeded(make_cluster: MakeCluster) -> None:
-    pytest.importorskip("s3fs", reason="NOT TESTED WITH S3: install the s3 extra")
+    require_modules("s3fs")
     section = {"destination": "s3://backups", "s3_endpoint": "http://127.0.0.1:1", "timeout_s": 3}
     cluster = make_cluster(1, {"backup": section}).start()
     wait_for_problem(cluster.nodes[0], "s3://backups")

@@ -16,9 +16,6 @@ import pytest
 from tests.support.deploy_metrics import DEPLOY
 
 ALERT_TESTS = Path(__file__).with_name("alerts.yml")
-INSTALL_HINT = "is not installed; run scripts/install-peers.sh"
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason=f"promtool {INSTALL_HINT}")
-needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 
 
 def promtool(*arguments: str | Path) -> None:
@@ -27,7 +24,7 @@ def promtool(*arguments: str | Path) -> None:
 
 
 @pytest.mark.thorough
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_every_alert_fires_in_its_rule_test() -> None:
     promtool("test", "rules", ALERT_TESTS)
     alerts = re.findall(r"alert: (\w+)", (DEPLOY / "alerts.yml").read_text())
@@ -45,7 +42,7 @@ def test_alert_runbook_links_point_to_existing_headings() -> None:
         assert anchor in {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}, page
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 @pytest.mark.parametrize("name", ["prometheus.yml", "prometheus-up.yml"])
 def test_prometheus_configuration_is_valid(tmp_path: Path, name: str) -> None:
     shutil.copytree(DEPLOY, tmp_path / "deploy")
@@ -55,7 +52,7 @@ def test_prometheus_configuration_is_valid(tmp_path: Path, name: str) -> None:
     promtool("check", "config", tmp_path / "deploy" / name)
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     panels = json.loads((DEPLOY / "grafana.json").read_text())["panels"]
     panels = [panel for entry in panels for panel in (entry["panels"] if entry["type"] == "row" else [entry])]
@@ -69,7 +66,7 @@ def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     promtool("check", "rules", tmp_path / "rules.yml")
 
 
-@needs_systemd
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     unit = (DEPLOY / "quorate.service").read_text()
     assert "ExecStart=/opt/quorate/bin/quorate " in unit

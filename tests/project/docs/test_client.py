@@ -38,7 +38,7 @@ def test_index_links_to_every_guide() -> None:
     assert {"index.md", *links} == {path.name for path in GUIDES.glob("*.md")}
 
 
-@pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="needs a separate environment: set PYTHON_ETCD3=1")
+@pytest.mark.soak
 def test_python_etcd3_example_runs_against_quorate(quorate_server: quorate.Server) -> None:
     suite, python = prepare()
     (example,) = [block.code for block in Page(GUIDES / "from-python-etcd3.md").blocks if "import etcd3" in block.code]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.support.doc_pages import Page, can_isolate, output_matches, run_isolated
 from tests.support.paths import DOCS, ROOT
+from tests.support.programs import require_program
 
 CHINESE = DOCS / "zh"
 PAGES = [Page(path) for path in (ROOT / "README.md", *sorted(DOCS.rglob("*.md"))) if CHINESE not in path.parents]
@@ -42,8 +42,8 @@ def page_id(page: Page) -> str:
     ],
 )
 def test_examples_run_as_documented(page: Page) -> None:
-    if missing := [program for program in page.required_programs if shutil.which(program) is None]:
-        pytest.skip(f"EXAMPLES NOT TESTED: install {', '.join(missing)}")
+    for program in page.required_programs:
+        require_program(program)
     result = run_isolated(page.path)
     assert result.returncode == 0, result.stdout
 

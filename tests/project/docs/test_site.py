@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import threading
@@ -15,10 +14,9 @@ import pytest
 from playwright.sync_api import Browser, sync_playwright
 
 from tests.support.paths import ROOT
+from tests.support.programs import require_program
 
 pytestmark = pytest.mark.thorough  # The build is slow. `test_links.py` checks links and navigation without it.
-
-CHROMIUM = shutil.which("chromium")
 
 
 @pytest.fixture(scope="module")
@@ -41,10 +39,8 @@ def site_url(site: Path) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    if CHROMIUM is None:
-        pytest.skip("SEARCH NOT TESTED: install chromium")
     with sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=CHROMIUM)
+        yield driver.chromium.launch(executable_path=require_program("chromium"))
 
 
 def test_links_to_code_lead_to_published_copies(site: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import quorate
 from tests.support.e2e.cluster import PortReservation
 from tests.support.installation.container_builder import build_image
 from tests.support.paths import ROOT
+from tests.support.programs import require_program
 
 CONFIG_TEMPLATE = """
 cluster = "contained"
@@ -31,8 +31,9 @@ etcd = "127.0.0.1:{}"
 @pytest.mark.processes
 @pytest.mark.timeout(3000)
 def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
-    if shutil.which("mmdebstrap") is None or os.geteuid() != 0:
-        pytest.skip("requires root and Debian's mmdebstrap, which scripts/install-peers.sh installs")
+    require_program("mmdebstrap")
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
     base = tmp_path / "base"
     subprocess.run(["mmdebstrap", "--variant=minbase", "bookworm", base], check=True)
     image = build_image(ROOT / "deploy" / "Containerfile", ROOT, base, tmp_path)

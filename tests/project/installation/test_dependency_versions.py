@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.installation import smoke_check
 from tests.support.paths import ROOT
+from tests.support.programs import report_missing
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OLDEST_DEPENDENCIES = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in PROJECT["dependencies"]]
@@ -27,7 +28,7 @@ def run_smoke_check_with(packages: list[str], target_dir: Path) -> None:
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--only-binary", ":all:", "--target"]
     install_result = subprocess.run([*install, target_dir, *packages], capture_output=True, text=True)
     if "from versions: none" in install_result.stderr:
-        pytest.skip(f"packages cannot be fetched: {install_result.stderr[-500:]}")
+        report_missing("older dependencies, which pip could not fetch")
     assert install_result.returncode == 0, install_result.stderr
     environment = {**os.environ, "PYTHONPATH": str(target_dir)}
     check_result = subprocess.run(

@@ -13,6 +13,7 @@ import pytest
 from quorate.common.compilation.finder import BUILD_DIR, BuildState, build_state
 from tests.support.installation import smoke_check
 from tests.support.paths import ROOT
+from tests.support.programs import report_missing
 
 BUILD_STATE_SCRIPT = """
 from quorate.common.compilation.finder import use_compiled
@@ -31,7 +32,7 @@ def test_node_runs_from_a_wheel(tmp_path: Path) -> None:
     build = [*pip, "wheel", "--no-deps", "--wheel-dir", str(tmp_path), str(ROOT)]
     build_result = subprocess.run(build, capture_output=True, text=True, env=environment)
     if "from versions: none" in build_result.stderr:
-        pytest.skip(f"packages cannot be fetched: {build_result.stderr[-500:]}")
+        report_missing("hatchling, which pip could not fetch")
     assert build_result.returncode == 0, build_result.stderr
     (wheel,) = tmp_path.glob("quorate_cluster-*.whl")
     assert wheel.name.endswith("-py3-none-any.whl") is not compiled

@@ -26,7 +26,6 @@ from quorate.node.replication.group import ReplicatedGroup
 SHORT = PlanOptions(duration_s=10.0)
 
 
-@pytest.mark.slow
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("service", "seeds", "required", "max_missing"),
@@ -49,7 +48,6 @@ def test_campaign_passes_and_reaches_required_coverage(
 
 
 @pytest.mark.thorough
-@pytest.mark.slow
 @pytest.mark.parametrize("service", ["zookeeper", "etcd"])
 def test_runs_are_deterministic(service: str) -> None:
     report = run_cli_campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")

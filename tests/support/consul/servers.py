@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, PortReservation, eventually
-from tests.support.e2e.conda_programs import find_program
+from tests.support.programs import require_program
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ def background(command: Sequence[str], log_path: Path) -> Iterator[subprocess.Po
 @contextlib.contextmanager
 def reference_server(directory: Path, *, acl: dict[str, Any] | None = None) -> Iterator[Agent]:
     """Run `consul agent -dev`, or skip the test if Consul is not installed. `acl` is as for `quorate_server`."""
-    program = find_program("consul")
+    program = require_program("consul")
     reservation = PortReservation()
     ports = dict(zip(("http", "dns", "server", "serf_lan", "serf_wan"), reservation.take(5), strict=True))
     config: dict[str, Any] = {

@@ -77,19 +77,25 @@ class PortReservation:
 
     def take(self, count: int) -> list[int]:
         """Reserve and return `count` more ports."""
-        ports: list[int] = []
-        while len(ports) < count:
-            sock = socket.socket()
-            port = random.randrange(10_000, 32_000)
-            try:
-                sock.bind(("127.0.0.1", port))
-            except OSError:
-                sock.close()
-                continue
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            ports.append(port)
-            self._sockets.append(sock)
-        return ports
+        return [self.take_block(1) for _ in range(count)]
+
+    def take_block(self, count: int, offsets: Sequence[int] = (0,)) -> int:
+        """Reserve `count` consecutive ports at each of the `offsets` from a first port, and return that port."""
+        while True:
+            first = random.randrange(10_000, 32_000 - max(offsets) - count)
+            if all(self._try_reserve(first + offset + index) for offset in offsets for index in range(count)):
+                return first
+
+    def _try_reserve(self, port: int) -> bool:
+        sock = socket.socket()
+        try:
+            sock.bind(("127.0.0.1", port))
+        except OSError:
+            sock.close()
+            return False
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._sockets.append(sock)
+        return True
 
     def release(self) -> None:
         for sock in self._sockets:

@@ -12,7 +12,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +22,7 @@ from typing import Any, Final
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.programs import require_program
 
 NEW_NAMESPACES: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 PATH: Final = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -35,8 +35,10 @@ IMAGE_USER: Final = int(re.findall(r"useradd --uid (\d+)", CONTAINERFILE)[0])
 def run_isolated(scenario: Callable[[Path], None], directory: Path) -> None:
     """Call `scenario(directory)` in a new process with private namespaces, or skip the test if that is impossible."""
     probe = [*NEW_NAMESPACES, "sh", "-c", "ip link add type veth && ip link add type bridge"]
-    if os.geteuid() != 0 or shutil.which("setpriv") is None or subprocess.run(probe, capture_output=True).returncode:
-        pytest.skip("requires root, namespaces, `ip` and `setpriv`")
+    for name in ("ip", "setpriv", "unshare"):
+        require_program(name)
+    if os.geteuid() != 0 or subprocess.run(probe, capture_output=True).returncode:
+        pytest.skip("needs root and namespaces")
     program = f"import pathlib, {scenario.__module__} as m; m.{scenario.__name__}(pathlib.Path.cwd())"
     environment = {"PATH": PATH, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
     command = ["setpriv", "--pdeathsig=KILL", *NEW_NAMESPACES, sys.executable, "-c", program]

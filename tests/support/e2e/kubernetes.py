@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.support.e2e.cluster import PortReservation, eventually
-from tests.support.e2e.conda_programs import find_program
+from tests.support.programs import require_program
 
 TIMEOUT_S: Final = 300.0
 LOG_TAIL_CHARACTERS: Final = 6000
@@ -48,7 +48,7 @@ class ApiServer:
         private = ec.generate_private_key(ec.SECP256R1())
         key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
         self._command = [
-            find_program("kube-apiserver"),
+            require_program("kube-apiserver"),
             f"--etcd-servers={','.join(etcd_urls)}",
             "--bind-address=127.0.0.1",
             f"--secure-port={self._port}",

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
-import sys
 from pathlib import Path
 
-import pytest
+from tests.support.programs import require_program
 
 SLOW_SYNCS = r"""
 #define _GNU_SOURCE
@@ -44,9 +42,7 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 
 def build_library(directory: Path, source: str) -> Path:
     """Compile C source into a shared library in `directory`, or skip the test if that is not possible."""
-    compiler = shutil.which("cc")
-    if compiler is None or sys.platform != "linux":
-        pytest.skip("SLOW DISKS AND CLOCKS ARE NOT TESTED: that needs Linux and cc (Debian: apt install gcc libc6-dev)")
+    compiler = require_program("cc")
     library = directory / "preload.so"
     subprocess.run(
         [compiler, "-shared", "-fPIC", "-x", "c", "-", "-o", str(library)], input=source.encode(), check=True

@@ -15,15 +15,15 @@ from typing import Any
 import yaml
 
 from tests.support.e2e.cluster import eventually
-from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.containers import ENTRYPOINT, Container, ContainerSpec, Network
+from tests.support.programs import require_program
 
 TIMEOUT_S = 90.0
 
 
 def render(directory: Path) -> list[Any]:
     """Return the objects of a kustomization."""
-    return list(yaml.safe_load_all(subprocess.check_output([find_program("kubectl"), "kustomize", directory])))
+    return list(yaml.safe_load_all(subprocess.check_output([require_program("kubectl"), "kustomize", directory])))
 
 
 class StatefulSet:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import signal
-import socket
 import subprocess
 import sys
+import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
@@ -31,7 +31,9 @@ class UpCommand:
         self.data = directory / "data"
         self._command = command
         self._port_options = port_options
-        first = find_port_block(NODES * len(port_options))
+        reservation = PortReservation()
+        weakref.finalize(self, reservation.release)  # Tests restart the command on the same ports.
+        first = reservation.take_block(NODES * len(port_options))
         self.ports = {name: first + NODES * index for index, name in enumerate(port_options.values())}
         """The ports of node 0. Node i listens on port + i."""
         self._output_path = directory / "up.txt"
@@ -75,23 +77,3 @@ class UpCommand:
         if self._process.poll() is None:
             self._process.send_signal(number)
         return self.exit_code()
-
-
-def find_port_block(count: int, offsets: Sequence[int] = (0,)) -> int:
-    """Return the first of `count` consecutive ports that are free at each of the given `offsets`."""
-    reservation = PortReservation()
-    ports = reservation.take(40)
-    reservation.release()
-    for port in ports:
-        if all(is_free(port + offset + i) for offset in offsets for i in range(count)):
-            return port
-    raise AssertionError(f"no {count} consecutive free ports near any of {ports}")
-
-
-def is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-        return True

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.e2e.cluster import PortReservation, eventually
-from tests.support.e2e.conda_programs import find_program
+from tests.support.programs import require_program
 
 TIMEOUT_S = 120
 
@@ -61,7 +61,7 @@ class Vault:
 @contextlib.contextmanager
 def unsealed_vaults(directory: Path, backends: list[dict[str, Any]]) -> Iterator[list[Vault]]:
     """Run one server for each of the given backend configurations, with a key-value secrets engine at `secret/`."""
-    program = find_program("vault")
+    program = require_program("vault")
     reservation = PortReservation()
     vaults = [Vault(program, directory, reservation.take(2), sections) for sections in backends]
     try:

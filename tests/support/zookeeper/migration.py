@@ -32,7 +32,7 @@ from quorate.net.wire.zookeeper.protocol import (
     pack_multi,
 )
 from quorate.services.zookeeper.store.store import ZooKeeperStore
-from tests.support.e2e.up_command import find_port_block
+from tests.support.e2e.cluster import PortReservation
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR
 
@@ -49,7 +49,8 @@ Tree = dict[str, tuple[str, str]]
 @contextmanager
 def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preallocate_kib: int = 256) -> Iterator[str]:
     """Run a one-server ensemble, which starts a new epoch each time. Yield its endpoint, and end it with SIGKILL."""
-    port = find_port_block(3)
+    ports = PortReservation()
+    port = ports.take_block(3)
     (directory / "data").mkdir(exist_ok=True)
     (directory / "data" / "myid").write_text("200")  # Session ids are then negative.
     (directory / "zoo.cfg").write_text(
@@ -74,6 +75,7 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
         asyncio.run(_wait_until_serving(f"127.0.0.1:{port}", process))
         yield f"127.0.0.1:{port}"
     finally:
+        ports.release()
         process.kill()
         process.wait()
 

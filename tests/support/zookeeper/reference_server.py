@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import pytest
 from kazoo.security import make_digest_acl_credential
 
 from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.programs import require_program
 
 JAR = Path("/usr/share/java/zookeeper.jar")
 SUPER_CREDENTIALS = "super:super-password"
@@ -46,9 +45,8 @@ def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
 
     Skip the test if ZooKeeper is not installed.
     """
-    java = shutil.which("java")
-    if java is None or not JAR.exists():
-        pytest.skip("NOT COMPARED WITH ZOOKEEPER: install Debian's package zookeeper to run this test")
+    java = require_program("java")
+    require_program(JAR)
     with contextlib.ExitStack() as stack:
         reservation = PortReservation()
         stack.callback(reservation.release)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 from tests.support.marks import thorough
 from tests.support.paths import DOCS
+from tests.support.programs import require_program
 
 CLI_DOCS = DOCS / "guides" / "shell.md"
 ENABLE_COMPLETION = {
@@ -29,8 +29,7 @@ REQUEST_COMPLETION = {
 
 @pytest.mark.parametrize("shell", ["bash", *thorough(*sorted(REQUEST_COMPLETION.keys() - {"bash"}))])
 def test_shell_completes_command_name(tmp_path: Path, shell: str) -> None:
-    if shutil.which(shell) is None:
-        pytest.skip(f"{shell} is not installed; run scripts/install-peers.sh")
+    require_program(shell)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
     script = f"{PREAMBLE.get(shell, '')}{ENABLE_COMPLETION[shell]}\n{REQUEST_COMPLETION[shell]}"
     result = subprocess.run([shell, "-c", script], env=environment, capture_output=True, text=True)

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import logging
 import re
-import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,6 +28,7 @@ from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.wal.log import WriteAheadLog
+from tests.support.programs import require_program
 
 HOST = "10.0.0.1"
 SEGMENT_BYTES = 1 << 16
@@ -343,8 +343,7 @@ def test_error_names_the_unusable_tls_file(
 def test_encrypted_tls_key_is_rejected_without_a_passphrase_prompt(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    if shutil.which("openssl") is None:
-        pytest.skip("install openssl to test encrypted keys")
+    require_program("openssl")
     options = ("-newkey", "rsa:2048", "-passout", "pass:secret", "-keyout", "key", "-out", "cert", "-subj", "/CN=a")
     subprocess.run(["openssl", "req", "-x509", *options], cwd=tmp_path, check=True, capture_output=True, timeout=30)
     tls = TlsConfig(tmp_path / "cert", tmp_path / "key")

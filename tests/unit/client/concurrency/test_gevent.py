@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from importlib.util import find_spec
 
 import pytest
 
@@ -13,7 +12,6 @@ from tests.support.paths import ROOT
 
 
 @pytest.mark.thorough
-@pytest.mark.skipif(not (find_spec("gevent") and find_spec("django")), reason="needs gevent and django")
 def test_clients_work_with_django_under_gevent(quorate_server: quorate.Server) -> None:
     command = [sys.executable, "-m", "tests.support.client.gevent_app", quorate_server.address]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import ssl
 import subprocess
 from collections.abc import Iterator
@@ -22,7 +21,7 @@ from quorate.net.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeR
 from tests.support.e2e.cluster import Cluster, PortReservation
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run
-from tests.support.fixtures.client_servers import etcd_35
+from tests.support.fixtures.client_servers import etcd_34, etcd_35
 from tests.support.marks import thorough
 from tests.support.net.certificates import Certificates
 
@@ -32,10 +31,7 @@ ETCD_VERSIONS = thorough("etcd-3.5", "etcd-3.4")
 
 def etcd_executable(version: str) -> str:
     """Return the etcd server executable for `version`."""
-    if version == "etcd-3.5":
-        return str(etcd_35())
-    require_etcd()
-    return "etcd"
+    return str(etcd_35() if version == "etcd-3.5" else etcd_34())
 
 
 # --- TLS ---------------------------------------------------------------------------------------------
@@ -43,8 +39,7 @@ def etcd_executable(version: str) -> str:
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    if shutil.which("openssl") is None:
-        pytest.skip("TLS NOT TESTED: install openssl to run this test")
+    require_program("openssl")
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import socket
 import ssl
 import subprocess
@@ -21,14 +20,14 @@ from quorate.net.tls.contexts import EncryptedKeyError, default_context
 from tests.support.grpc_tls import server_context
 from tests.support.net.certificates import Certificates
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
+from tests.support.programs import require_program
 
 ECHO = "/test.Echo/Echo"
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    if shutil.which("openssl") is None:
-        pytest.skip("TLS NOT TESTED: install openssl to run this test")
+    require_program("openssl")
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 

@@ -92,7 +92,7 @@ def test_unusable_list_is_refused_and_the_previous_one_stays(directory: Path, pr
         load(directory)
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+@pytest.mark.needs("openssl")
 @pytest.mark.parametrize("encoding", ["PEM", "DER"])
 def test_outdated_openssl_list_revokes_only_its_own_entries(
     directory: Path, encoding: str, caplog: pytest.LogCaptureFixture

@@ -352,7 +352,6 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.first.digest() == self.second.digest()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)  # After a failure, Hypothesis shrinks the example for up to 300 s.
 @pytest.mark.hypothesis  # Hypothesis adds this mark only to tests that use `given`.
 @pytest.mark.parametrize("chunk", [4, *thorough(1024)])

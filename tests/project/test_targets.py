@@ -1,0 +1,55 @@
+"""Tests the rules of the test targets, by running pytest on small test files."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.paths import ROOT
+from tests.support.targets import summarize_skips
+
+NEEDS_MISSING_PROGRAM = """
+import pytest
+
+@pytest.mark.needs("no-such-program")
+def test_program(): ...
+"""
+
+SIGNALS_A_CHILD = """
+import os, signal, subprocess
+
+def test_signals():
+    os.kill(os.getpid(), signal.SIGHUP)
+    for name in ("INT", "HUP"):
+        assert subprocess.run(["sh", "-c", f"kill -{name} $$"]).returncode < 0
+"""
+
+
+def run_pytest(directory: Path, source: str, shell_command: str) -> str:
+    """Run `source` as a test file, and return the output. `"$@"` in `shell_command` stands for pytest."""
+    (directory / "test_sample.py").write_text(source)
+    command = ["bash", "-c", shell_command, "bash", sys.executable, "-m", "pytest", "-p", "tests.support.targets"]
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True).stdout
+
+
+def test_missing_program_skips_an_integration_test(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, NEEDS_MISSING_PROGRAM, '"$@" -m integration')
+    assert "1 not installed: no-such-program" in output and "1 skipped" in output
+
+
+def test_missing_program_is_a_failure_in_ci(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, NEEDS_MISSING_PROGRAM, 'QUORATE_REQUIRE_PROGRAMS=1 "$@"')
+    assert "not installed: no-such-program" in output and "1 error" in output
+
+
+def test_children_of_a_background_run_receive_signals(tmp_path: Path) -> None:
+    assert "1 passed" in run_pytest(tmp_path, SIGNALS_A_CHILD, 'nohup "$@" & wait $!')
+
+
+def test_skip_summary_is_short_and_counts_every_test() -> None:
+    *lines, hint = summarize_skips(f"not installed: program {number % 20}\ndetails" for number in range(100))
+    assert len(lines) <= 8 and "make peers" in hint
+    assert sum(int(line.split()[0]) for line in lines) == 100
