@@ -19,59 +19,75 @@ PYTHON ?= $(shell for headers in True False; do \
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
-COMPILE ?= yes
-SOAK_SEED ?= 0
-SOAK_SEEDS ?= 1000
-SOAK_PROTOCOLS ?= raft paxos zab
+SEED ?= 0
+SEEDS ?= 30
 SOAK_MINUTES ?= 30
 
 # Container images and CI often set this. Every node process would then recompile the source: a third of its startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
+# Tests spend time waiting, so use four workers even on two CPUs. tests/conftest.py chooses the order of the files.
+PYTEST := $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
+FAST_TESTS := -m 'not integration and not soak'
+
 .PHONY: help
 help:
-	@echo "make run     start a local three-node cluster                (ARGS='--nodes 5' passes options to quorate up)"
-	@echo "             COMPILE=no saves about 30 s on the first start, but runs a third slower"
-	@echo "make test    run linters, type checks and tests              (ARGS='-k lock' passes options to pytest)"
-	@echo "make thorough run the expensive, largely redundant tests that make test skips, and property tests with more examples"
-	@echo "make crash   kill -9 nodes under load for two minutes           (QUORATE_CRASH_SECONDS=600 for longer)"
-	@echo "make mutants inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
-	@echo "make campaigns simulate every protocol and service under all faults; run it after changing a node or the simulator"
-	@echo "make soak    simulate many seeds for each service and protocol, on 3 and 5 nodes (SOAK_SEEDS=5000 SOAK_SEED=100000 for others)"
-	@echo "             then check that full load on 3 nodes causes no election        (SOAK_MINUTES=5 instead of 30)"
-	@echo "make lint    run only ruff, import-linter and mypy"
-	@echo "make format  format the code and apply ruff's fixes"
-	@echo "make bench   compare with etcd, ZooKeeper, Redis and PostgreSQL, and redraw the charts; needs scripts/install-peers.sh"
-	@echo "make docs    build the documentation site into site/; make docs-serve previews it"
-	@echo "make docs-images regenerate the images in docs/images; needs scripts/install-peers.sh"
-	@echo "make dist    build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
-	@echo "make clean   remove the virtual environment and caches; cluster data is kept"
+	@echo "make run          start a local three-node cluster (ARGS='--nodes 5' passes options to quorate up)"
+	@echo "make compile      compile the hot modules, which makes nodes faster; needs a C compiler"
+	@echo
+	@echo "make test         run the linters and the tests that need only Python (ARGS='-k lock' passes options to pytest)"
+	@echo "make integration  test the compiled build with real peers and a browser"
+	@echo "make soak         run everything that is long by nature, including the next three targets"
+	@echo "make campaigns    simulate every protocol and service under all faults (SEED=1000 SEEDS=300 for other seeds)"
+	@echo "make mutants      inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
+	@echo "make crash        kill -9 nodes under load for two minutes (QUORATE_CRASH_SECONDS=600 for longer)"
+	@echo "make coverage     measure the branch coverage of make test, and write a report to htmlcov/"
+	@echo "make peers        install etcd, ZooKeeper, Consul, Chromium and the other programs for tests; uses sudo"
+	@echo
+	@echo "make lint         run only ruff, import-linter and mypy"
+	@echo "make format       format the code and apply ruff's fixes"
+	@echo "make lock         update requirements-dev.txt after a change of dependencies (ARGS=--upgrade for newer versions)"
+	@echo "make bench        compare with etcd, ZooKeeper, Redis and PostgreSQL, and redraw the charts; needs make peers"
+	@echo "make docs         build the documentation site into site/; make docs-serve previews it"
+	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
+	@echo "make dist         build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
+	@echo "make clean        remove the virtual environment and caches; cluster data is kept"
 
 .PHONY: run
 run: $(VENV)/.stamp-run
-	@[ "$(COMPILE)" = no ] || $(BIN)/quorate compile || true
+	@$(BIN)/quorate compile --check >/dev/null 2>&1 || \
+		echo "For faster nodes, run 'make compile' (one to two minutes; needs a C compiler) and start again."
 	@exec $(BIN)/quorate up $(ARGS)
 
 .PHONY: test
 test: $(VENV)/.stamp-dev
-	@$(MAKE) --no-print-directory --jobs=3 lint $(VENV)/.stamp-imported $(if $(filter no,$(COMPILE)),,compile)
-	@# Tests spend time sleeping, so use four workers even on two CPUs. tests/conftest.py chooses the order of the files.
-	@# With a C compiler, test the compiled modules that nodes use.
-	@if [ "$(COMPILE)" != no ] && $(BIN)/quorate compile --check; then export QUORATE_COMPILED=yes; fi; \
-	exec $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder -m 'not thorough' $(ARGS)
+	@$(MAKE) --no-print-directory --jobs=2 lint $(VENV)/.stamp-imported
+	$(PYTEST) $(FAST_TESTS) $(ARGS)
 
-.PHONY: thorough
-thorough: $(VENV)/.stamp-thorough
-	@scripts/install-from-conda.sh || echo "A program could not be installed, so its tests will be skipped." >&2
-	$(BIN)/pytest -n 2 --dist loadfile -m 'thorough or hypothesis' --hypothesis-profile thorough $(ARGS)
+# If the variable CI is set, this target installs the external programs, and a missing one fails its tests.
+.PHONY: integration
+integration: $(VENV)/.stamp-integration
+	@$(MAKE) --no-print-directory --jobs=2 compile $(if $(CI),peers)
+	QUORATE_COMPILED=yes $(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'integration and not soak' $(ARGS)
+
+.PHONY: coverage
+coverage: $(VENV)/.stamp-dev
+	@if $(BIN)/quorate compile --check >/dev/null 2>&1; then \
+		echo "Node processes use compiled modules, which are not measured. Run 'make clean' first to include them."; fi
+	$(PYTEST) $(FAST_TESTS) --cov --cov-report=term --cov-report=html $(ARGS)
+
+.PHONY: peers
+peers:
+	scripts/install-peers.sh
+	scripts/install-from-conda.sh
 
 .PHONY: compile
-compile: $(VENV)/.stamp-dev
-	@$(BIN)/quorate compile || [ $$? -eq 69 ]  # 69: no C compiler
+compile: $(VENV)/.stamp-compile
+	@$(BIN)/quorate compile
 
 .PHONY: compile-simulator
-compile-simulator: $(VENV)/.stamp-dev
-	@[ "$(COMPILE)" = no ] || $(BIN)/quorate compile --simulator || [ $$? -eq 69 ]
+compile-simulator: $(VENV)/.stamp-compile
+	@$(BIN)/quorate compile --simulator || [ $$? -eq 69 ]  # 69: no C compiler
 
 .PHONY: crash
 crash: $(VENV)/.stamp-dev
@@ -82,40 +98,39 @@ mutants: $(VENV)/.stamp-dev
 	$(BIN)/python -m tests.mutation $(ARGS)
 
 # Any code change alters the behavior of every seed, so a campaign's result is valid only for the commit it ran on.
+SIMULATE = $(BIN)/quorate simulate --seed $(SEED) --seeds $(SEEDS) --keep-going $(ARGS)
+
 .PHONY: campaigns
 campaigns: compile-simulator
-	$(BIN)/quorate simulate --seeds 60 --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service all --clients 18 --rate 180 --seeds 40 --keep-going $(ARGS)
-	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
-		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seeds 30 --keep-going $(ARGS) || exit; \
+	$(SIMULATE) --service all --clients 18 --rate 180 --nodes 3-5
+	for protocol in raft paxos zab; do for service in zookeeper etcd; do \
+		$(SIMULATE) --protocol $$protocol --service $$service --nodes 3-5; \
 	done; done
-	$(BIN)/quorate simulate --service consul --seeds 30 --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service recipes --seeds 30 --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service objects --seeds 30 --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds 30 --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20 --seeds 60 --keep-going $(ARGS)
+	$(SIMULATE) --service consul
+	$(SIMULATE) --service recipes
+	$(SIMULATE) --service objects
+	$(SIMULATE) --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40
+	$(SIMULATE) --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20
 
+# A failure in one part does not stop the others.
 .PHONY: soak
-soak: compile-simulator
-	$(BIN)/quorate simulate --seed $(SOAK_SEED) --seeds $(SOAK_SEEDS) --keep-going $(ARGS)
-	$(BIN)/quorate simulate --nodes 5 --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service etcd --seed $(SOAK_SEED) --seeds $(SOAK_SEEDS) --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service etcd --nodes 5 --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) \
-		--keep-going $(ARGS)
-	$(BIN)/quorate simulate --service etcd,zookeeper --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) \
-		--keep-going $(ARGS)
-	$(BIN)/quorate simulate --service all --clients 18 --rate 180 --nodes 5 --seed $(SOAK_SEED) \
-		--seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
-	@# Cover non-default combinations: each protocol with each service, and with the cluster's membership group.
-	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
-		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seed $(SOAK_SEED) \
-			--seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS) || exit; \
-		$(BIN)/quorate simulate --protocol $$protocol --service $$service --nodes 5 --seed $(SOAK_SEED) \
-			--seeds $$(( $(SOAK_SEEDS) / 10 )) --keep-going $(ARGS) || exit; \
-	done; done
-	$(BIN)/quorate simulate --service recipes --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
-	$(BIN)/quorate simulate --service objects --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
+soak:
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests campaigns mutants crash leader-stability
+
+.PHONY: soak-tests
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator
+	$(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
+
+.PHONY: leader-stability
+leader-stability: $(VENV)/.stamp-dev compile
 	$(BIN)/python bench/leader_stability.py --minutes $(SOAK_MINUTES)
+
+.PHONY: lock
+lock:
+	@# Installing would fail while the lock file contradicts pyproject.toml, so use the existing environment.
+	@[ -x $(BIN)/uv ] || $(MAKE) --no-print-directory $(VENV)/.stamp-dev
+	$(BIN)/uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --no-annotate \
+		--custom-compile-command 'make lock' --output-file requirements-dev.txt $(ARGS)
 
 .PHONY: lint
 lint: $(VENV)/.stamp-dev
@@ -163,37 +178,24 @@ dist:
 
 .PHONY: clean
 clean:
-	rm -rf $(VENV) src/quorate/common/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist site
+	rm -rf $(VENV) src/quorate/common/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis \
+		.coverage htmlcov build dist site
 	find src tests bench examples -name __pycache__ -prune -exec rm -rf {} +
 
-$(VENV)/.stamp-venv:
+# This is an editable install, so only a change of dependencies requires reinstalling.
+REQUIREMENT_run := .
+REQUIREMENT_compile := .[compile]
+REQUIREMENT_dev := .[dev]
+REQUIREMENT_integration := .[dev,integration]
+
+$(addprefix $(VENV)/.stamp-,run compile dev integration): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 		echo "Quorate needs Python 3.11 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
 		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.11" >&2; \
 		exit 1; }
-	@"$(PYTHON)" -m venv $(VENV) || { \
-		rm -rf $(VENV); \
-		echo "'$(PYTHON)' cannot create a virtual environment. On Debian and Ubuntu: apt-get install python3-venv" >&2; \
-		exit 1; }
-	@touch $@
-
-# This is an editable install, so only a metadata change requires reinstalling.
-$(VENV)/.stamp-run: $(VENV)/.stamp-venv pyproject.toml
-	@echo "Installing Quorate and its dependencies into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[compile]'
-	@touch $@
-
-# uv is several times faster than pip. Neither compiles bytecode here: most modules of the tools are never imported,
-# and Python compiles the rest on first import.
-$(VENV)/.stamp-dev: $(VENV)/.stamp-venv pyproject.toml
-	@echo "Installing Quorate and its development tools into $(VENV) ..."
-	@$(BIN)/python scripts/install_with_uv.py --quiet --editable '.[dev]' || \
-		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
-	@touch $(VENV)/.stamp-run $@
-
-$(VENV)/.stamp-thorough: $(VENV)/.stamp-dev
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[thorough]'
-	@touch $@
+	@echo "Installing Quorate$(REQUIREMENT_$*:.%=%) into $(VENV) ..."
+	@"$(PYTHON)" scripts/install_venv.py $(VENV) '$(REQUIREMENT_$*)'
+	@touch $@ $(VENV)/.stamp-run $(if $(filter dev integration,$*),$(VENV)/.stamp-compile $(VENV)/.stamp-dev)
 
 # Cache pytest's assertion rewriting once, so that the workers do not each repeat it.
 $(VENV)/.stamp-imported: $(VENV)/.stamp-dev

@@ -10,7 +10,7 @@
 #   prometheus 2.34          for the same tests; Debian's build lacks Consul service discovery
 #   seaweedfs 4.18           an S3-compatible server, for tests/e2e/operations/test_scheduled_backups.py
 #
-# `make thorough` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
+# `make peers` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
 # skip themselves.
 set -euo pipefail
 directory="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)/.venv/conda"

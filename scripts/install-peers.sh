@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Install the external programs that tests and benchmarks use, on Debian and Ubuntu.
-# Quorate itself needs none of them. Tests are skipped with a message if a program is missing.
+# Quorate itself needs none of them. `make peers` runs this script.
 #
 #   zookeeper, default-jdk-headless   the server that bench/zookeeper.py measures against
 #   libcurator-recipes-java           the library that most Java programs use with ZooKeeper, tested on our nodes
@@ -14,6 +14,10 @@
 #   strace                            for the test that checks the order of a node's system calls
 #   prometheus                        with promtool, which tests the alerts and the configurations of deploy/
 #   mmdebstrap                        builds the clean root file system for testing deploy/Containerfile
+#   iproute2, jq, openssl             used by the commands in the documentation
+#   bind9-dnsutils                    dig, for the tests of the DNS interface
+#   systemd                           systemd-analyze validates deploy/quorate.service
+#   npm                               fetches grpc-js, a gRPC client
 #   fish, zsh                         shells for which the command line's completion is tested
 #
 # For Kubernetes, Vault, Consul and its consumers, see scripts/install-from-conda.sh.
@@ -23,9 +27,11 @@
 set -euo pipefail
 
 packages=(
-  chromium curl default-jdk-headless etcd-client etcd-server fish gcc graphviz libc6-dev libcurator-recipes-java
-  mmdebstrap nghttp2-client postgresql prometheus redis-server strace zookeeper zsh
+  bind9-dnsutils chromium curl default-jdk-headless etcd-client etcd-server fish gcc graphviz iproute2 jq libc6-dev
+  libcurator-recipes-java mmdebstrap nghttp2-client openssl postgresql prometheus redis-server strace systemd zookeeper zsh
 )
+# Node.js is often installed from another source, whose package conflicts with Debian's.
+command -v npm >/dev/null || packages+=(npm)
 
 if ! command -v apt-get >/dev/null; then
   echo "This script requires apt-get. Install these packages manually: ${packages[*]}" >&2

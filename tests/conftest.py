@@ -16,14 +16,14 @@ pytest_plugins = ["tests.support.targets"]
 YOUNG_GC_THRESHOLD = 25_000
 """The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""
 
-# Each run tries different examples. `make thorough` repeats all property tests with the larger profile.
+# Each run tries different examples. `make soak` repeats all property tests with the larger profile.
 settings.register_profile("quorate", max_examples=30, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("thorough", settings.get_profile("quorate"), max_examples=200)
+settings.register_profile("soak", settings.get_profile("quorate"), max_examples=200)
 settings.load_profile("quorate")
 
 if "QUORATE_COMPILED" in os.environ and (build_state := use_compiled()) is not BuildState.CURRENT:
-    # `make test` sets this variable so that tests run the same compiled modules as nodes. Without it, tests run the
-    # Python source.
+    # `make integration` sets this variable so that tests run the same compiled modules as nodes. Without it, tests run
+    # the Python source.
     pytest.exit(f"QUORATE_COMPILED is set, but nodes run {build_state.value}: run `quorate compile`", returncode=1)
 
 

@@ -19,7 +19,7 @@ concurrency:
 
 jobs:
   test:
-    name: Test on Python ${{ matrix.python }}
+    name: Test the interpreted source on Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     strategy:
@@ -58,15 +58,10 @@ jobs:
           path: dist/
           if-no-files-found: error
 
-  thorough:
-    name: make ${{ matrix.target }}
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
+  integration:
+    name: Test the compiled build with real peers
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [thorough, campaigns]
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
@@ -74,11 +69,32 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - if: matrix.target == 'thorough'
-        uses: mamba-org/setup-micromamba@v2
-      - if: matrix.target == 'thorough'
-        name: Install the peer servers, and stop the services that their packages start
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Allow the user namespaces in which the documentation's examples run
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Install the peer servers, and stop the services that their packages start
         run: |
-          scripts/install-peers.sh
+          make peers
           sudo systemctl stop etcd prometheus || true
-      - run: make ${{ matrix.target }} PYTHON=python
+      - run: make integration PYTHON=python
+
+  soak:
+    name: Soak
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Allow the user namespaces in which the documentation's examples run
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Install the peer servers, and stop the services that their packages start
+        run: |
+          make peers
+          sudo systemctl stop etcd prometheus || true
+      - run: make soak PYTHON=python

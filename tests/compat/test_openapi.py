@@ -14,16 +14,11 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
-import pytest
 from pydantic import BaseModel, Field, SecretStr, computed_field
 
 import quorate
 from quorate import crdt
 from tests.support.programs import require_modules
-
-pytestmark = [
-    pytest.mark.thorough,
-]
 
 HOOKS = """
 import uuid

@@ -192,7 +192,7 @@ def test_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
     )
 
 
-@pytest.mark.parametrize("listener", ["zookeeper", pytest.param("etcd", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("listener", ["zookeeper", "etcd"])
 def test_observer_can_monitor_through_client_ports(node: SecuredNode, listener: str) -> None:
     assert http(node.ports["etcd"], "/metrics", tls=node.tls("observer-prometheus"))[0] == 200
     result = node.command("observer-prometheus", "status", "--endpoint", f"127.0.0.1:{node.ports[listener]}")
@@ -208,7 +208,6 @@ def test_loopback_admin_address_need_not_be_in_node_certificate(node: SecuredNod
     assert "cannot verify the server's certificate" in result.output
 
 
-@pytest.mark.thorough
 def test_up_requires_operator_token_on_etcd_port_and_survives_nohup(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -240,7 +239,6 @@ def printed_config(output: str) -> str:
     return match[0]
 
 
-@pytest.mark.thorough
 def test_member_add_and_restore_print_configs_with_same_listener_security(node: SecuredNode, tmp_path: Path) -> None:
     expected = listener_protections(load_config(node.config))
     backup = str(tmp_path / "backup")
@@ -253,7 +251,6 @@ def test_member_add_and_restore_print_configs_with_same_listener_security(node: 
         assert listener_protections(make_config(tomllib.loads(printed_config(result.output)))) == expected
 
 
-@pytest.mark.thorough
 def test_documented_ca_rotation_never_locks_out_a_client(tmp_path: Path) -> None:
     with loopback_ports(len(LISTENERS)) as ports:
         node, new = SecuredNode(tmp_path / "node", ports), SecuredNode(tmp_path / "new", ports)

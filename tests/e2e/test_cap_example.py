@@ -17,7 +17,7 @@ from tests.support.programs import require_program
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TIMEOUT_MS = 60_000
 

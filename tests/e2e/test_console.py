@@ -32,12 +32,13 @@ from tests.support.e2e.up_command import UpCommand
 from tests.support.etcd.servers import require_etcd, running_etcdctl
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
-from tests.support.zookeeper.curator import HAS_CURATOR, JAVA
+from tests.support.programs import require_program
+from tests.support.zookeeper.curator import JARS, JAVA
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Locator, Page, Route
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.needs("chromium")]
+pytestmark = [pytest.mark.processes, pytest.mark.needs("chromium")]
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "services" / "web" / "console"
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
@@ -524,7 +525,6 @@ def test_unlock_releases_only_the_displayed_holder(operator: Page, client: quora
     assert operator.get_by_role("dialog").count() == 0
 
 
-@pytest.mark.thorough
 def test_unlock_ends_the_session_of_a_kazoo_holder(up: UpCommand, operator: Page) -> None:
     from kazoo.client import KazooClient
 
@@ -542,7 +542,6 @@ def test_unlock_ends_the_session_of_a_kazoo_holder(up: UpCommand, operator: Page
         kazoo.close()
 
 
-@pytest.mark.thorough
 def test_unlock_revokes_the_lease_of_an_etcd_holder(up: UpCommand, operator: Page) -> None:
     require_etcd("etcdctl")
     with running_etcdctl([f"127.0.0.1:{up.ports['etcd']}"], "lock", "from-go") as holder:
@@ -581,7 +580,6 @@ def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Bro
     page.context.close()
 
 
-@pytest.mark.thorough
 def test_data_view_forgets_a_disabled_service(up: UpCommand, operator: Page, client: quorate.Client) -> None:
     from kazoo.client import KazooClient
 
@@ -607,7 +605,6 @@ def test_data_view_forgets_a_disabled_service(up: UpCommand, operator: Page, cli
     assert "twin" not in tree.inner_text()
 
 
-@pytest.mark.thorough
 def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: list[object]) -> None:
     def put(path: str, body: object = None) -> Any:
         return call_consul(f"127.0.0.1:{up.ports['consul']}", "PUT", path, body)
@@ -659,7 +656,6 @@ def start_cluster_in_zones(make_cluster: MakeCluster, directory: Path) -> Cluste
     return cluster
 
 
-@pytest.mark.thorough
 def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
     cluster, expect = start_cluster_in_zones(make_cluster, tmp_path), playwright.expect
     expect.set_options(timeout=30_000)
@@ -729,7 +725,6 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
     page.context.close()
 
 
-@pytest.mark.thorough
 def test_eventual_view_works_without_a_quorum(make_cluster: MakeCluster, browser: Browser) -> None:
     cluster, expect = start_cluster(make_cluster), playwright.expect
     expect.set_options(timeout=30_000)

@@ -24,7 +24,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 SERVICE = "quorate.quorate.svc"

@@ -59,7 +59,6 @@ $ retry grep '"peer","user":"".*"connect"' /var/lib/quorate/audit.log
 """A page in the format of `tests.support.doc_pages`, which runs against the documented configuration."""
 
 
-@pytest.mark.thorough
 @pytest.mark.processes
 @pytest.mark.needs("ip", "unshare")
 @pytest.mark.skipif(not can_isolate(), reason="needs user namespaces")
@@ -72,7 +71,6 @@ def test_documented_cluster_is_secured_and_exports_the_monitored_metrics(tmp_pat
 
 
 @pytest.mark.processes
-@pytest.mark.thorough
 def test_config_printed_by_member_add_joins_an_up_cluster(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     ports = PortReservation()

@@ -90,7 +90,6 @@ class Views:
         assert_no_tracebacks(self._cluster)
 
 
-@pytest.mark.thorough
 def test_survivor_accepts_every_write_and_the_others_catch_up(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster)
     survivor, *others = cluster.nodes
@@ -119,7 +118,6 @@ def test_survivor_accepts_every_write_and_the_others_catch_up(make_cluster: Make
     assert_no_tracebacks(cluster)
 
 
-@pytest.mark.thorough
 def test_counters_stay_exact_through_a_reshard_a_replica_move_and_a_replacement(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster, 4)
     views = Views(cluster)
@@ -153,7 +151,6 @@ def test_counters_stay_exact_through_a_reshard_a_replica_move_and_a_replacement(
     wait_for_carts(cluster.nodes, {**untouched, **deleted})
 
 
-@pytest.mark.thorough
 def test_wiped_node_recovers_the_data_and_reuses_no_dot(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster)
     wiped, *others = cluster.nodes
@@ -176,7 +173,6 @@ def test_wiped_node_recovers_the_data_and_reuses_no_dot(make_cluster: MakeCluste
     assert_no_tracebacks(cluster)
 
 
-@pytest.mark.thorough
 def test_rolling_class_upgrade_keeps_a_field_that_old_nodes_do_not_know(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
@@ -206,7 +202,6 @@ def test_rolling_class_upgrade_keeps_a_field_that_old_nodes_do_not_know(
     wait_for_carts(cluster.nodes, {"ann": {"items": ["tea"], "views": 0, "note": "ring twice"}})
 
 
-@pytest.mark.thorough
 def test_quota_refuses_growth_until_data_is_deleted(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster, limits={"quota_bytes": 1 << 20})
     node, item = cluster.nodes[0], "x" * 100_000
@@ -223,7 +218,6 @@ def test_quota_refuses_growth_until_data_is_deleted(make_cluster: MakeCluster) -
     wait_for_carts(cluster.nodes, dict.fromkeys([*KEYS[:2], *KEYS[stored:15]], EMPTY))
 
 
-@pytest.mark.thorough
 def test_object_that_exceeds_the_size_limit_after_a_merge_loses_nothing(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster)
     items = [letter * 700_000 for letter in "abc"]

@@ -21,7 +21,6 @@ def started_members(endpoint: str) -> list[Any] | None:
 
 
 @pytest.mark.processes
-@pytest.mark.thorough
 def test_member_list_has_usable_ipv6_urls(tmp_path: Path) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()

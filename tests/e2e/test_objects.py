@@ -60,7 +60,6 @@ async def kill_leaders(cluster: Cluster, deadline_s: float, killed: list[int]) -
         killed.append(leader.node)
 
 
-@pytest.mark.thorough
 def test_transfers_apply_exactly_once_while_leaders_are_killed(make_cluster: MakeCluster) -> None:
     code = {"objects": {"code": str(Path(bank.__file__))}}
     cluster = make_cluster(3, code, services=["objects"]).start()
@@ -87,7 +86,6 @@ def test_transfers_apply_exactly_once_while_leaders_are_killed(make_cluster: Mak
     assert sum(balances.values()) == 0
 
 
-@pytest.mark.thorough
 def test_client_fails_over_from_node_without_leader(make_cluster: MakeCluster) -> None:
     code = {"objects": {"code": str(Path(bank.__file__))}}
     healthy = make_cluster(1, code, services=["objects"]).start()

@@ -45,7 +45,6 @@ def accepts_plaintext_probe(node: Node) -> bool:
         return b"NodeInfo" in connection.recv(1 << 12)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "steps",
     [(BOTH, TLS), (BOTH, TLS, BOTH, PLAINTEXT)],
@@ -70,7 +69,6 @@ def test_cluster_migrates_to_tls_with_rolling_restarts(
         assert "Traceback" not in node.log_text()
 
 
-@pytest.mark.thorough
 def test_ca_rotation_causes_no_election(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """The nodes first trust the new CA, then switch to its certificates, and finally stop trusting the old CA."""
     # On a busy machine, a node may get no CPU time for longer than the default election timeout.

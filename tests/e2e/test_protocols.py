@@ -15,7 +15,6 @@ import pytest
 from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, writing_in_background
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, running, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
-from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
@@ -54,7 +53,7 @@ class EtcdCounter:
 
 
 @pytest.mark.needs("etcdctl")
-@pytest.mark.parametrize("protocol", thorough("paxos", "zab"))
+@pytest.mark.parametrize("protocol", ["paxos", "zab"])
 def test_no_write_is_lost_across_kills_membership_changes_and_restart(make_cluster: MakeCluster, protocol: str) -> None:
     cluster = make_cluster(services=("zookeeper", "etcd"), settings=SMALL_STORAGE, protocol=protocol).start()
     writers = [Writer(cluster, f"writer-{i}", WINDOW, PAUSE_S) for i in range(WRITERS)]

@@ -12,7 +12,7 @@ from tests.support.e2e.cluster import eventually, quorate, succeed
 from tests.support.e2e.json_requests import request_json
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 CODE = """
 import quorate

@@ -22,7 +22,7 @@ from tests.support.e2e.certificates import issue_certificates
 from tests.support.e2e.cluster import Cluster, Node, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 SERVICES = ("zookeeper", "etcd", "consul", "objects")
 

@@ -26,7 +26,7 @@ import quorate
 from quorate.common.security.ca import CertificateAuthority
 from tests.support.e2e.cluster import PortReservation, eventually
 from tests.support.e2e.json_requests import request_json
-from tests.support.e2e.up_command import NODES, UpCommand, find_port_block
+from tests.support.e2e.up_command import NODES, UpCommand
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
@@ -55,7 +55,6 @@ def serve(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
-@pytest.mark.thorough
 def test_shop_serves_http_and_python_across_failover_and_schema_change(serve: UpCommand, shop: ModuleType) -> None:
     serve.start()
     output = serve.wait_until_ready()
@@ -102,7 +101,6 @@ class Wild(quorate.Object):
 """
 
 
-@pytest.mark.thorough
 def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Path, shop: ModuleType) -> None:
     ports = PortReservation()
     peer, admin, port = ports.take(3)
@@ -142,7 +140,6 @@ def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Pa
     assert "price: int was removed" in changed.stderr
 
 
-@pytest.mark.thorough
 def test_shop_demo_totals_are_consistent_only_with_transactions(request: pytest.FixtureRequest) -> None:
     ports = PortReservation()
     [page] = ports.take(1)
@@ -171,7 +168,6 @@ class Counter(quorate.Object):
 """
 
 
-@pytest.mark.thorough
 def test_reload_follows_imports_keeps_data_and_survives_errors(serve: UpCommand, tmp_path: Path) -> None:
     file, step = tmp_path / "shop.py", tmp_path / "rules/step.py"
     url = f"http://localhost:{serve.ports['objects']}/counter/a/add"
@@ -218,7 +214,6 @@ async def who(t: quorate.Transaction) -> str | None:
 """
 
 
-@pytest.mark.thorough
 def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
     tmp_path: Path,
     receiver: tuple[int, list[str | None]],

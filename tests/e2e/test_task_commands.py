@@ -13,7 +13,7 @@ from tests.support.e2e.cluster import eventually, quorate, succeed
 from tests.support.e2e.json_requests import request_json
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 CODE = """
 import quorate
@@ -26,7 +26,6 @@ class Account(quorate.Object, allow_read=False, allow_delete=False):
 """
 
 
-@pytest.mark.thorough
 def test_operator_retries_and_cancels_restored_dead_letters(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (tmp_path / "billing.py").write_text(CODE)
     backup, status = str(tmp_path / "backup"), ["401 Unauthorized"]

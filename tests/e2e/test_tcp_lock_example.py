@@ -17,7 +17,6 @@ def logs(directory: Path) -> str:
     return "\n".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(directory.glob("*.log")))
 
 
-@pytest.mark.thorough
 def test_lock_is_exclusive_and_granted_to_all_despite_leader_kill(tmp_path: Path) -> None:
     report = asyncio.run(asyncio.wait_for(Demo(tmp_path, 12, 3, 1.0, "paxos").run(), 120))
     assert report.killed_node >= 0
@@ -94,7 +93,6 @@ async def run_protocol_session(demo: Demo) -> None:
     ann.writer.close()
 
 
-@pytest.mark.thorough
 def test_line_protocol_requests_and_responses(tmp_path: Path) -> None:
     demo = Demo(tmp_path, 0, 0, 5.0, "raft")
 

@@ -75,7 +75,6 @@ def cluster(make_cluster: MakeCluster) -> Cluster:
     return cluster
 
 
-@pytest.mark.thorough
 def test_services_have_independent_leaders(cluster: Cluster) -> None:
     eventually(lambda: leaders(cluster) == {"zookeeper": 0, "etcd": 1}, "each service has the requested leader")
     headline = succeed(cluster.command("status")).splitlines()[0]
@@ -90,7 +89,6 @@ def test_services_have_independent_leaders(cluster: Cluster) -> None:
     assert cluster.client([cluster.node(2)]).get("/znode")[0] == b"of ZooKeeper"
 
 
-@pytest.mark.thorough
 def test_added_node_replicates_both_services_although_it_lists_one(cluster: Cluster) -> None:
     [new] = [cluster.new_node(3)]
     new = Node(make_config({**settings_of(new), "services": ["etcd"]}), new.directory, ())
@@ -119,7 +117,6 @@ def settings_of(node: Node) -> dict[str, Any]:
     }
 
 
-@pytest.mark.thorough
 def test_backup_contains_both_services(cluster: Cluster, tmp_path: Path, make_cluster: MakeCluster) -> None:
     backup = tmp_path / "backup.quorate"
     succeed(cluster.command("snapshot", "save", str(backup)))
@@ -143,7 +140,6 @@ def test_backup_contains_both_services(cluster: Cluster, tmp_path: Path, make_cl
     assert restored.client().get("/znode")[0] == b"of ZooKeeper"
 
 
-@pytest.mark.thorough
 def test_recovered_survivor_serves_both_services(cluster: Cluster, make_cluster: MakeCluster) -> None:
     survivor = cluster.node(2)
     eventually(
@@ -174,7 +170,6 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
-@pytest.mark.thorough
 def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     up_output = up.wait_until_ready()
     put, get, etcdctl_get = re.findall(r"^  (.* greeting.*?)(?:  +\(.*)?$", up_output, re.MULTILINE)

@@ -13,7 +13,7 @@ import pytest
 from tests.mutation.apply import NotApplicableError, mutate
 from tests.mutation.catalog import ALL, MUTANTS
 from tests.mutation.mutant import Change, Mutant
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.paths import ROOT
 
 
@@ -69,7 +69,9 @@ def run_python(*lines: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("name", ["create_after_session_end", *thorough("vote_before_fsync", "retry_lost_proposals")])
+@pytest.mark.parametrize(
+    "name", ["create_after_session_end", *integration("vote_before_fsync", "retry_lost_proposals")]
+)
 def test_import_loads_mutated_module(name: str) -> None:
     result = run_python(
         f"mutant = catalog.MUTANTS[{name!r}]",

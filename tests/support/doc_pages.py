@@ -24,7 +24,6 @@ These directives stand alone:
 
     run COMMAND     Run a command that the reader does not need to see.
     needs PROGRAM   Skip the page if the program is not installed.
-    thorough        The page is slow, so only `make thorough` runs it.
 """
 
 from __future__ import annotations
@@ -59,7 +58,6 @@ PRINT_WITH_OUTPUT: Final = re.compile(r"^\s*print\(.*\) +# (.*)$")
 STARTS_CLUSTER: Final = re.compile(r"quorate (up|serve|node)\b")
 NUMBER: Final = re.compile(r"\b[0-9a-f]{8,}\b|\d+(?:[.,]\d+)*")
 BLOCK_DIRECTIVES: Final = ("background", "fails", "numbers vary", "skip")
-PAGE_DIRECTIVES: Final = ("needs", "thorough")
 NEW_NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
 """Runs a command with its own loopback interface, and kills all of its descendants when it exits."""
 
@@ -99,12 +97,11 @@ class Page:
         self.text = path.read_text(encoding="utf-8")
         self.blocks: list[Block] = []
         self.required_programs = re.findall(r"<!-- test: needs (\S+) -->", self.text)
-        self.is_thorough = "<!-- test: thorough -->" in self.text
         pending: set[str] = set()
         for match in DIRECTIVE_OR_BLOCK.finditer(self.text):
             line = self.text.count("\n", 0, match.start())
             directive = match["directive"]
-            if directive is not None and directive.startswith(PAGE_DIRECTIVES):
+            if directive is not None and directive.startswith("needs "):
                 continue
             if directive is None:
                 code = textwrap.dedent(match["code"])

@@ -15,7 +15,7 @@ from tests.support.consul.servers import SERVERS, background
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.programs import require_program
 
-pytestmark = [pytest.mark.thorough, pytest.mark.processes, pytest.mark.parametrize("server", SERVERS, scope="module")]
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("server", SERVERS, scope="module")]
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ from tests.support.e2e.vault import TIMEOUT_S, find_active, unsealed_vaults
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_program
 
-pytestmark = [pytest.mark.thorough, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 
 
 class Datacenter:

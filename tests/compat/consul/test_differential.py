@@ -18,7 +18,6 @@ from tests.support.consul.random_requests import (
     put,
 )
 from tests.support.consul.servers import quorate_server, reference_server
-from tests.support.marks import thorough
 
 KV_STATE = ("kv/?recurse", "session/list")
 CATALOG_STATE = ("catalog/nodes", "health/state/any", "health/service/web", "health/service/db")
@@ -67,7 +66,7 @@ def check(comparison: Comparison) -> None:
 
 @pytest.mark.parametrize(
     ("area", "seed", "steps"),
-    [("all", 0, 60), *thorough(*((area, seed, 400) for area in ("kv", "catalog", "agent", "all") for seed in (1, 2)))],
+    [("all", 0, 60), *((area, seed, 400) for area in ("kv", "catalog", "agent", "all") for seed in (1, 2))],
 )
 def test_random_requests_get_the_same_responses(comparison: Comparison, area: str, seed: int, steps: int) -> None:
     make = RequestGenerator(seed)
@@ -79,7 +78,6 @@ def test_random_requests_get_the_same_responses(comparison: Comparison, area: st
         make.sessions = len(comparison.sides[0].sessions)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("default_policy", ["deny"])
 def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
     make = RequestGenerator(1)
@@ -93,7 +91,6 @@ def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
         check(comparison)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("default_policy", ["deny", "allow"])
 @pytest.mark.parametrize("area", ["all", "local"])
 def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: str) -> None:
@@ -118,7 +115,6 @@ def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: 
         make.sessions = len(comparison.sides[0].sessions)
 
 
-@pytest.mark.thorough
 def test_malformed_requests_get_the_same_errors(comparison: Comparison) -> None:
     for request in MALFORMED:
         comparison.send(request)

@@ -11,7 +11,7 @@ from tests.support.consul.cli import Cli
 from tests.support.consul.servers import agent_of
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.thorough, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 
 OLD, NEW = "the-old-operator-token", "the-new-operator-token"
 

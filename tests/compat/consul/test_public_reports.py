@@ -15,7 +15,7 @@ from dns.rcode import Rcode
 from tests.support.consul.servers import SERVERS, Agent, receive
 from tests.support.e2e.cluster import eventually
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module", params=SERVERS)

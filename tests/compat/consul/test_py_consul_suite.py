@@ -34,7 +34,6 @@ OUT_OF_SCOPE = {
 TIMEOUT_S = 900
 
 pytestmark = [
-    pytest.mark.thorough,
     pytest.mark.processes,
     pytest.mark.timeout(TIMEOUT_S),
 ]

@@ -24,7 +24,6 @@ from tests.support.etcd.differential import Server
 from tests.support.etcd.json_client import JsonServer
 from tests.support.etcd.servers import Etcd, Quorate
 from tests.support.fixtures.client_servers import etcd_35
-from tests.support.marks import thorough
 
 SECONDS = float(os.environ.get("ETCD_DIFFERENTIAL_SECONDS", "0"))
 SEED = int(os.environ.get("ETCD_DIFFERENTIAL_SEED", "1"))
@@ -185,7 +184,7 @@ class JsonAuthServer(AuthServer, JsonServer):
     """An `AuthServer` whose requests are sent as JSON."""
 
 
-@pytest.fixture(scope="module", params=[AuthServer, *thorough(JsonAuthServer)])
+@pytest.fixture(scope="module", params=[AuthServer, JsonAuthServer])
 def servers(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[AuthServer]]:
     directory: Path = tmp_path_factory.mktemp("users")
     with (
@@ -221,7 +220,6 @@ def shrink(servers: Sequence[AuthServer], steps: list[Step], number: int) -> lis
     return remaining
 
 
-@pytest.mark.thorough
 @pytest.mark.processes
 @pytest.mark.timeout(max(300, 2 * SECONDS))
 def test_authorization_of_random_requests_matches_etcd(servers: list[AuthServer]) -> None:

@@ -10,7 +10,6 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.etcdctl_sessions import RunningCommand, Session, compare, start_sessions
 from tests.support.etcd.servers import EtcdApiCluster, etcdctl
-from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
@@ -68,7 +67,6 @@ def test_put(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.thorough
 def test_get_with_all_options(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -126,7 +124,6 @@ def test_get_with_all_options(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.thorough
 def test_get_as_protobuf(sessions: list[Session]) -> None:
     for session in sessions:
         session.run("put a 1")
@@ -137,7 +134,6 @@ def test_get_as_protobuf(sessions: list[Session]) -> None:
     compare(sessions)
 
 
-@pytest.mark.thorough
 def test_del(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -166,7 +162,6 @@ def test_del(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.thorough
 def test_txn(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -207,7 +202,6 @@ def test_txn(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.thorough
 def test_leases(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -245,7 +239,6 @@ def test_leases(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.thorough
 def test_keep_alive_runs_until_lease_is_revoked(sessions: list[Session]) -> None:
     for session in sessions:
         session.run("lease grant 5")
@@ -258,7 +251,6 @@ def test_keep_alive_runs_until_lease_is_revoked(sessions: list[Session]) -> None
     compare(sessions)
 
 
-@pytest.mark.thorough
 def test_compaction(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -288,7 +280,6 @@ def test_compaction(sessions: list[Session]) -> None:
     )
 
 
-@pytest.mark.thorough
 def test_endpoints_and_members(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -330,17 +321,15 @@ def write_changes(session: Session) -> None:
     ("options", "last"),
     [
         ("--prefix foo --rev={r1} --prev-kv", "END\n"),
-        *thorough(
-            ("--prefix foo --rev={r1}", "END\n"),
-            ("--prefix foo --rev={r3}", "END\n"),
-            ("--prefix foo --rev={r1} -w json", '"Created":false}\n'),
-            ("--prefix foo --rev={r1} -w fields", '"Value" : "END"\n"Lease" : 0\n'),
-            ("foo foox --rev={r1}", "END\n"),
-            ("--prefix '' --rev={r1} --hex --prev-kv", "\\x45\\x4e\\x44\n"),
-            ("--prefix foo --rev={r1} -- sh -c 'env | grep ETCD_WATCH_ | sort'", 'VALUE="END"\n'),
-            ("foo --rev={r1} -- sh -c 'echo $ETCD_WATCH_VALUE; exit 3'", '"1"'),
-            ("--rev={r1} foox foo", ""),
-        ),
+        ("--prefix foo --rev={r1}", "END\n"),
+        ("--prefix foo --rev={r3}", "END\n"),
+        ("--prefix foo --rev={r1} -w json", '"Created":false}\n'),
+        ("--prefix foo --rev={r1} -w fields", '"Value" : "END"\n"Lease" : 0\n'),
+        ("foo foox --rev={r1}", "END\n"),
+        ("--prefix '' --rev={r1} --hex --prev-kv", "\\x45\\x4e\\x44\n"),
+        ("--prefix foo --rev={r1} -- sh -c 'env | grep ETCD_WATCH_ | sort'", 'VALUE="END"\n'),
+        ("foo --rev={r1} -- sh -c 'echo $ETCD_WATCH_VALUE; exit 3'", '"1"'),
+        ("--rev={r1} foox foo", ""),
     ],
 )
 def test_watch_from_past_revision(sessions: list[Session], options: str, last: str) -> None:
@@ -353,7 +342,7 @@ def test_watch_from_past_revision(sessions: list[Session], options: str, last: s
     compare(sessions)
 
 
-@pytest.mark.parametrize("options", [*thorough("foo", "--prefix foo"), "--prefix foo --prev-kv"])
+@pytest.mark.parametrize("options", ["foo", "--prefix foo", "--prefix foo --prev-kv"])
 def test_watch_from_current_revision(sessions: list[Session], options: str) -> None:
     for session in sessions:
         with session.start(f"watch {options}") as watch:
@@ -378,7 +367,6 @@ def wait_for_watch_start(session: Session, watch: RunningCommand) -> None:
     watch.wait_for("MARK\n")
 
 
-@pytest.mark.thorough
 def test_interactive_watch(sessions: list[Session]) -> None:
     for session in sessions:
         write_changes(session)
@@ -402,7 +390,6 @@ def test_interactive_watch(sessions: list[Session]) -> None:
     compare(sessions)
 
 
-@pytest.mark.thorough
 def test_compaction_does_not_cancel_synced_watch(sessions: list[Session]) -> None:
     for session in sessions:
         write_changes(session)
@@ -441,7 +428,6 @@ def lock_keys(session: Session, count: int) -> list[str]:
     return keys if len(keys) == count else []
 
 
-@pytest.mark.thorough
 def test_elect(sessions: list[Session]) -> None:
     for session in sessions:
         with session.start("elect chair one") as first:
@@ -460,7 +446,6 @@ def test_elect(sessions: list[Session]) -> None:
     compare(sessions)
 
 
-@pytest.mark.thorough
 def test_error_messages_match_etcd(sessions: list[Session]) -> None:
     run_all(
         sessions,

@@ -9,7 +9,6 @@ import pytest
 from tests.support.etcd.etcdctl_sessions import Session, compare
 from tests.support.etcd.servers import Etcd, Quorate
 from tests.support.fixtures.client_servers import etcd_34, etcd_35
-from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
@@ -103,8 +102,7 @@ user list
 ONLY_3_5 = ("auth status",)
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("version", [*thorough("3.4"), "3.5"])
+@pytest.mark.parametrize("version", ["3.4", "3.5"])
 def test_user_and_role_commands_match_etcd(version: str, tmp_path: Path) -> None:
     path = etcd_35() if version == "3.5" else etcd_34()
     program, client = str(path), str(path.with_name("etcdctl"))

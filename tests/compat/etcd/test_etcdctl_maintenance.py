@@ -72,7 +72,6 @@ def run_session(server: EtcdApiCluster, program: str, commands: str) -> Session:
     return session
 
 
-@pytest.mark.thorough
 def test_maintenance_commands_match_etcd_on_one_node(tmp_path: Path) -> None:
     program, etcdctl_path = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
     commands = SINGLE_NODE_COMMANDS.replace("{file}", str(tmp_path / "saved.db"))
@@ -88,7 +87,6 @@ def leader_and_follower(server: EtcdApiCluster, program: str) -> tuple[str, str]
     return f"{leader:x}", next(f"{member_id:x}" for member_id in member_ids if member_id != leader)
 
 
-@pytest.mark.thorough
 def test_move_leader_and_member_remove_match_etcd(tmp_path: Path) -> None:
     program, etcdctl_path = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
     sessions = []
@@ -108,7 +106,6 @@ def test_move_leader_and_member_remove_match_etcd(tmp_path: Path) -> None:
     compare(sessions)
 
 
-@pytest.mark.thorough
 def test_check_datascale(tmp_path: Path) -> None:
     """`etcdctl check datascale` puts 10,000 keys and reads the memory usage from /metrics."""
     etcdctl_path = str(etcd_35().with_name("etcdctl"))
@@ -117,7 +114,6 @@ def test_check_datascale(tmp_path: Path) -> None:
     assert "PASS: Approximate system memory used" in result.stdout, result.stdout + result.stderr
 
 
-@pytest.mark.thorough
 def test_added_member_becomes_voter_automatically(tmp_path: Path) -> None:
     with Quorate(tmp_path) as quorate:
         new_node = quorate.cluster.new_node(7)

@@ -21,7 +21,7 @@ from tests.support.etcd.json_client import fetch
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_program
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(1200)]
 
 SETTINGS = {"timing": {"election_timeout_ms": 3_000}}
 """The election timeout is long because the API server competes with the nodes for CPU time."""

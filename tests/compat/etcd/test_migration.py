@@ -81,7 +81,6 @@ def populate(server: EtcdApiCluster) -> None:
     run_etcdctl("put", "k1", "again")
 
 
-@pytest.mark.thorough
 def test_snapshot_round_trip_from_etcd_to_quorate_and_back(tmp_path: Path, programs: Path) -> None:
     etcd_snapshot, quorate_snapshot = tmp_path / "there.db", tmp_path / "back.db"
     with Etcd(tmp_path / "first", program=str(programs / "etcd")) as etcd:
@@ -123,7 +122,6 @@ def test_snapshot_round_trip_from_etcd_to_quorate_and_back(tmp_path: Path, progr
         assert etcdctl(etcd.endpoints, "--user", "root:rootpw", "user", "list").stdout == "root\n"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("towards", ["Quorate", "etcd"])
 def test_make_mirror_copies_existing_keys_and_new_changes(
     towards: str, etcd: EtcdApiCluster, quorate: EtcdApiCluster

@@ -168,7 +168,6 @@ def grpc_js(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.thorough
 def test_grpc_js_makes_unary_and_streaming_calls(server: ServerThread, grpc_js: Path) -> None:
     script = Path(__file__).with_name("grpc_js_client.js")
     result = run(require_program("node"), script, server.target, directory=grpc_js)

@@ -48,7 +48,6 @@ def test_kazoo_authenticates_with_sasl(sasl_server: str) -> None:
         assert [tuple(entry.id) for entry in bob.get_acls("/a")[0]] == [("sasl", "bob")]
 
 
-@pytest.mark.thorough
 @pytest.mark.needs("java", ZKCLI)
 @pytest.mark.parametrize("password", ["bob-password", "wrong"])
 def test_java_client_authenticates_with_sasl(sasl_server: str, tmp_path: Path, password: str) -> None:

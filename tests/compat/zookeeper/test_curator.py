@@ -9,7 +9,7 @@ import pytest
 from kazoo.security import make_digest_acl
 
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, succeed
-from tests.support.zookeeper.curator import HAS_CURATOR, JAVA
+from tests.support.zookeeper.curator import JARS, JAVA
 
 pytestmark = [
     pytest.mark.processes,
@@ -17,7 +17,6 @@ pytestmark = [
 ]
 
 
-@pytest.mark.thorough
 def test_curator_recipes_work(cluster: Cluster) -> None:
     program = Path(__file__).with_name("CuratorRecipes.java")
     servers = [node.address for node in cluster.nodes]
@@ -33,7 +32,6 @@ def test_curator_recipes_work(cluster: Cluster) -> None:
     ]
 
 
-@pytest.mark.thorough
 def test_curator_cache_follows_protected_znodes_across_leader_failures(cluster: Cluster) -> None:
     writer = cluster.client(timeout_s=40)
     writer.add_auth("digest", "app:password")

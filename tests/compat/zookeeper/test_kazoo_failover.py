@@ -109,7 +109,6 @@ def kill_leaders(cluster: Cluster, monitor: WriteGapMonitor) -> list[float]:
     return gaps
 
 
-@pytest.mark.thorough
 def test_recipes_keep_working_when_leaders_are_killed(cluster: Cluster) -> None:
     guarded, elected = GuardedResource(), GuardedResource()
     counters: list[CountingClient] = []
@@ -182,7 +181,6 @@ def synced_clients(cluster: Cluster, path: str) -> Iterator[Any]:
         yield client
 
 
-@pytest.mark.thorough
 def test_lock_waiters_keep_fifo_order_across_failover(cluster: Cluster) -> None:
     first = cluster.client()
     held_lock = first.Lock("/queue", "first")
@@ -210,7 +208,6 @@ def test_lock_waiters_keep_fifo_order_across_failover(cluster: Cluster) -> None:
     assert served == [f"waiter-{i}" for i in range(4)]
 
 
-@pytest.mark.thorough
 def test_lock_of_killed_client_passes_to_next_contender(cluster: Cluster) -> None:
     program = (
         "import sys, threading; from kazoo.client import KazooClient; c = KazooClient(sys.argv[1], timeout=2); "
@@ -267,7 +264,6 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
-@pytest.mark.thorough
 def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.CaptureFixture[str]) -> None:
     text = up.wait_until_ready()
     program = "\n".join(re.findall(r"^  ((?:import quorate|with|    print).*)$", text, re.MULTILINE))

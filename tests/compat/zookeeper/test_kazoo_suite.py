@@ -19,7 +19,6 @@ TIMEOUT_S = 1200
 EXPECTED_SKIPS = {"Kerberos support not available.", "Test Kerberos environ not setup."}
 
 pytestmark = [
-    pytest.mark.thorough,
     pytest.mark.processes,
     pytest.mark.timeout(TIMEOUT_S),
 ]

@@ -22,7 +22,6 @@ from tests.support.zookeeper.migration import (
 from tests.support.zookeeper.reference_server import JAR
 
 pytestmark = [
-    pytest.mark.thorough,
     pytest.mark.processes,
     pytest.mark.needs("java", JAR),
 ]

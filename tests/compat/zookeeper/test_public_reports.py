@@ -1,6 +1,6 @@
 """Scenarios from public bug reports about quotas, TTL nodes, containers and ACLs in ZooKeeper and ClickHouse Keeper.
 
-Each test runs on Quorate and, in `make thorough`, on ZooKeeper 3.8.
+Each test runs on Quorate and on ZooKeeper 3.8.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from quorate.net.wire.zookeeper.protocol import (
     read_acl,
     read_multi_results,
 )
-from tests.support.marks import thorough
 from tests.support.zookeeper.frontend_cluster import ClusterThread
 from tests.support.zookeeper.raw_client import RawClient, data_of
 from tests.support.zookeeper.reference_server import reference_servers
@@ -43,7 +42,7 @@ CREATOR_ONLY = (AclEntry(ALL_PERMISSIONS, b"auth", b""),)
 ANN = AuthPacket(b"digest", b"ann:secret").encode()
 
 
-@pytest.fixture(scope="module", params=["quorate", *thorough("zookeeper")])
+@pytest.fixture(scope="module", params=["quorate", "zookeeper"])
 def endpoint(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     if request.param == "zookeeper":
         with reference_servers(tmp_path_factory.mktemp("zookeeper")) as [reference]:

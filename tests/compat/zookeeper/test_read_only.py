@@ -13,7 +13,6 @@ from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually
 pytestmark = pytest.mark.processes
 
 
-@pytest.mark.thorough
 def test_isolated_node_serves_reads_across_a_restart_until_the_quorum_returns(cluster: Cluster) -> None:
     survivor, others = cluster.leader(), cluster.followers()
     retry = {"max_tries": -1, "max_delay": 0.2}

@@ -90,7 +90,6 @@ def test_observer_that_never_starts_is_added_and_removed(make_cluster: MakeClust
     assert audited_outcomes()[-2:] == ["ok", "ok"]
 
 
-@pytest.mark.thorough
 def test_only_one_of_concurrent_requests_succeeds(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3, SETTINGS).start()
     clients = [superuser(cluster, node) for node in cluster.nodes]
@@ -112,7 +111,6 @@ def test_only_one_of_concurrent_requests_succeeds(make_cluster: MakeCluster) -> 
         ]
 
 
-@pytest.mark.thorough
 def test_config_lists_members_without_client_addresses_while_reconfig_is_disabled(cluster: Cluster) -> None:
     """Curator would replace its connection string with the addresses, and Curator 5.4 would lose its chroot."""
     client = cluster.client()
@@ -124,7 +122,6 @@ def test_config_lists_members_without_client_addresses_while_reconfig_is_disable
         assert raw.call(EMPTY_RECONFIG)[0] == ErrorCode.RECONFIG_DISABLED
 
 
-@pytest.mark.thorough
 def test_no_client_address_is_listed_if_remote_clients_would_get_a_loopback_address(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(1, {**SETTINGS, "insecure": ["zookeeper"]})
     [node] = cluster.nodes
@@ -136,7 +133,6 @@ def test_no_client_address_is_listed_if_remote_clients_would_get_a_loopback_addr
     assert lines_of(data) == [f"server.0={node.peer}:0:participant", "server.1=127.0.0.1:1:2:observer"]
 
 
-@pytest.mark.thorough
 def test_pings_are_answered_while_a_request_waits_for_a_stuck_change(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3, SETTINGS).start()
     client = superuser(cluster, cluster.nodes[0])
@@ -155,7 +151,6 @@ def test_pings_are_answered_while_a_request_waits_for_a_stuck_change(make_cluste
     assert client.get(CONFIG)[0] == data
 
 
-@pytest.mark.thorough
 def test_bulk_request_replaces_the_node_that_serves_it(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3, SETTINGS).start()
     old = cluster.leader()
@@ -172,7 +167,6 @@ def test_bulk_request_replaces_the_node_that_serves_it(make_cluster: MakeCluster
     eventually(lambda: lines_of(reader.get(CONFIG)[0]) == expected, "the new members are listed")
 
 
-@pytest.mark.thorough
 @pytest.mark.needs("javac", *JARS)
 def test_curator_follows_the_members(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(3, SETTINGS).start()

@@ -16,7 +16,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 USER, PASSWORD = "vault", "vault-password"
 KEYRING = "/vault/core/_keyring"
 
-pytestmark = [pytest.mark.thorough, pytest.mark.processes]
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

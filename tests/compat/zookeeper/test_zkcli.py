@@ -31,7 +31,6 @@ UNORDERED_LINES = re.compile(r"(?m)(^(server\.\d+=|ip: |digest: |super: ).*\n)+"
 """ZooKeeper lists servers and identities in the order of a hash table."""
 
 pytestmark = [
-    pytest.mark.thorough,
     pytest.mark.processes,
     pytest.mark.needs("java", ZKCLI),
 ]

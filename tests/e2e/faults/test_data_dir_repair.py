@@ -60,7 +60,6 @@ def wait_until_resynced(cluster: Cluster, node: Node, old_incarnation: str) -> N
     cluster.wait_settled(numbers)
 
 
-@pytest.mark.thorough
 def test_corrupt_segment_and_deleted_data_dir_are_repaired_under_load(make_cluster: MakeCluster) -> None:
     rng = random.Random(4)
     cluster = make_cluster(settings=MANY_SEGMENTS).start()
@@ -105,7 +104,6 @@ def test_corrupt_segment_and_deleted_data_dir_are_repaired_under_load(make_clust
         assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
 
 
-@pytest.mark.thorough
 def test_repeatedly_wiped_leader_is_resynced_each_time(make_cluster: MakeCluster) -> None:
     cluster = make_cluster().start()
     writers = [Writer(cluster, "writer-0", WINDOW, PAUSE_S)]
@@ -121,7 +119,6 @@ def test_repeatedly_wiped_leader_is_resynced_each_time(make_cluster: MakeCluster
     check_nothing_is_lost(cluster, writers)
 
 
-@pytest.mark.thorough
 def test_second_wiped_node_does_not_vote_while_first_is_resyncing(make_cluster: MakeCluster) -> None:
     """Resyncing many megabytes takes long enough to suspend the node while it is a learner."""
     cluster = make_cluster(settings={"limits": {"max_log_cache_bytes": 1 << 16}}).start()
@@ -179,7 +176,6 @@ def test_second_wiped_node_does_not_vote_while_first_is_resyncing(make_cluster: 
 # --- permanent loss of quorum -------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 def test_recover_creates_new_cluster_that_old_members_cannot_join(make_cluster: MakeCluster) -> None:
     cluster = make_cluster().start()
     client = cluster.client()
@@ -238,7 +234,6 @@ def recover(node: Node, *options: str) -> subprocess.CompletedProcess[str]:
 # --- backups ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 def test_backup_taken_under_load_restores_as_new_cluster(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster().start()
     writers = [Writer(cluster, f"writer-{i}", WINDOW, PAUSE_S) for i in range(WRITERS)]

@@ -18,7 +18,6 @@ from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
 from quorate.storage.wal.segments import iter_blocks
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
 from tests.support.fixtures.process_cluster import MakeCluster
-from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
@@ -61,7 +60,6 @@ def restart_and_resync(cluster: Cluster, node: Node) -> str:
 # --- corruption -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 def test_corrupt_wal_block_is_quarantined_and_node_resyncs(cluster: Cluster) -> None:
     client = cluster.client()
     create_znodes(client, "before", 50)
@@ -85,7 +83,6 @@ def test_corrupt_wal_block_is_quarantined_and_node_resyncs(cluster: Cluster) -> 
     assert len([name for name in reader.get_children("/") if name.startswith("before")]) == 50
 
 
-@pytest.mark.thorough
 def test_sole_voter_exits_without_quarantining_corrupt_data(make_cluster: MakeCluster) -> None:
     """There is no peer to resync from, so every start fails with the same message until an operator intervenes."""
     cluster = make_cluster(nodes=1).start()
@@ -105,7 +102,6 @@ def test_sole_voter_exits_without_quarantining_corrupt_data(make_cluster: MakeCl
     assert not (node.data / "damaged-1").exists()
 
 
-@pytest.mark.thorough
 def test_corrupt_last_block_after_clean_shutdown_is_not_a_torn_tail(cluster: Cluster) -> None:
     create_znodes(cluster.client(), "before", 20)
     node = cluster.followers()[0]
@@ -116,7 +112,6 @@ def test_corrupt_last_block_after_clean_shutdown_is_not_a_torn_tail(cluster: Clu
     assert f"log/{segment.name} at offset {last.offset}" in restart_and_resync(cluster, node)
 
 
-@pytest.mark.thorough
 def test_truncated_wal_is_quarantined(cluster: Cluster) -> None:
     create_znodes(cluster.client(), "before", 20)
     node = cluster.followers()[0]
@@ -126,7 +121,7 @@ def test_truncated_wal_is_quarantined(cluster: Cluster) -> None:
     assert f"log/{segment.name} at offset" in restart_and_resync(cluster, node)
 
 
-@pytest.mark.parametrize("corruption", ["half a block more", *thorough("newest block flipped", "newest block zeroed")])
+@pytest.mark.parametrize("corruption", ["half a block more", "newest block flipped", "newest block zeroed"])
 def test_torn_tail_is_truncated_and_logged_and_node_catches_up(cluster: Cluster, corruption: str) -> None:
     """A write interrupted by a crash is indistinguishable from corruption of the last block after its sync."""
     client = cluster.client()
@@ -155,7 +150,6 @@ def test_torn_tail_is_truncated_and_logged_and_node_catches_up(cluster: Cluster,
     assert len([name for name in reader.get_children("/") if name.startswith(("before", "while-down"))]) == 25
 
 
-@pytest.mark.thorough
 def test_corrupt_snapshot_is_quarantined(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
     client = cluster.client()
@@ -170,7 +164,6 @@ def test_corrupt_snapshot_is_quarantined(make_cluster: MakeCluster) -> None:
     create_znodes(client, "after", 10)
 
 
-@pytest.mark.thorough
 def test_missing_snapshot_triggers_resync(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
     create_znodes(cluster.client(), "before", 400)
@@ -181,7 +174,6 @@ def test_missing_snapshot_triggers_resync(make_cluster: MakeCluster) -> None:
     assert "is missing from snapshots/" in restart_and_resync(cluster, node)
 
 
-@pytest.mark.thorough
 def test_missing_wal_triggers_resync(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert node.stop() == 0
@@ -189,7 +181,6 @@ def test_missing_wal_triggers_resync(cluster: Cluster) -> None:
     assert "its WAL is missing" in restart_and_resync(cluster, node)
 
 
-@pytest.mark.thorough
 def test_corrupt_identity_file_is_quarantined(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert node.stop() == 0
@@ -201,7 +192,6 @@ def test_corrupt_identity_file_is_quarantined(cluster: Cluster) -> None:
 # --- data directory ownership ---------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 def test_node_rejects_data_dir_of_another_node(cluster: Cluster) -> None:
     node_a, other = cluster.followers()
     for node in (node_a, other):
@@ -213,7 +203,6 @@ def test_node_rejects_data_dir_of_another_node(cluster: Cluster) -> None:
     assert f"belongs to node {other.node}, not node {node_a.node}" in node_a.log_text()
 
 
-@pytest.mark.thorough
 def test_node_rejects_data_dir_of_another_cluster(make_cluster: MakeCluster, tmp_path: Path) -> None:
     former = make_cluster(nodes=1, name="former").start()
     assert former.nodes[0].stop() == 0
@@ -223,7 +212,6 @@ def test_node_rejects_data_dir_of_another_cluster(make_cluster: MakeCluster, tmp
     assert "belongs to cluster 'former', not 'latter'" in cluster.nodes[0].log_text()
 
 
-@pytest.mark.thorough
 def test_data_dir_cannot_be_opened_by_second_process(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     second = Node(node.config, node.directory / "second", ())
@@ -236,7 +224,6 @@ def members_version(node: Node) -> int:
     return int(node.require_status().raw["membership"]["version"])
 
 
-@pytest.mark.thorough
 def test_wiped_node_does_not_vote_until_resynced(cluster: Cluster) -> None:
     client = cluster.client()
     client.create("/kept", b"1")
@@ -335,7 +322,6 @@ def write_until_rejected(client: Any, disks: list[SmallDisk]) -> dict[str, bytes
     raise AssertionError("the disks are full, but writes still succeed")
 
 
-@pytest.mark.thorough
 def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:
@@ -385,7 +371,6 @@ def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
         assert node.log_text().count("writes are rejected until there is space") <= 6, "the log must not be flooded"
 
 
-@pytest.mark.thorough
 def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:
@@ -410,7 +395,6 @@ def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     assert reader.get("/counted")[0] == b"599" * 100
 
 
-@pytest.mark.thorough
 def test_leader_rejects_writes_when_follower_disks_are_full(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:

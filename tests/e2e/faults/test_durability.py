@@ -32,7 +32,6 @@ from tests.support.e2e.durability_checker import DurabilityReport, TrackedWrites
 from tests.support.e2e.durability_claims import REQUIRED_CLAIM_KINDS
 from tests.support.e2e.strace import strace
 from tests.support.fixtures.process_cluster import MakeCluster
-from tests.support.marks import thorough
 from tests.support.programs import require_program
 
 MARKER = re.compile(rb"marker-\d{6}")
@@ -79,7 +78,8 @@ def write_on_all(cluster: Cluster, zxids: dict[bytes, int]) -> None:
     ("protocol", "slow_syncs_us"),
     [
         ("raft", NO_DELAY),
-        *thorough(("zab", SLOW), ("paxos", SLOW)),
+        ("zab", SLOW),
+        ("paxos", SLOW),
     ],
     ids=["raft-disks-as-they-are", "zab-slow-disks", "paxos-slow-disks"],
 )

@@ -67,7 +67,6 @@ def error_message(future: grpc.Future[Any]) -> str:
     return "" if error is None else error.details() or ""
 
 
-@pytest.mark.thorough
 def test_in_flight_writes_report_unknown_outcome_when_leader_fails(cluster: Cluster) -> None:
     leader = cluster.leader()
     clients = [Client(node) for node in cluster.nodes if node is not leader]
@@ -95,7 +94,6 @@ def test_in_flight_writes_report_unknown_outcome_when_leader_fails(cluster: Clus
     assert clients[1].keys() == written
 
 
-@pytest.mark.thorough
 def test_acknowledged_writes_are_applied_and_rejected_writes_are_not(cluster: Cluster) -> None:
     """The leader is killed repeatedly while clients write through every node."""
     clients = [Client(node) for node in cluster.nodes]
@@ -123,7 +121,6 @@ def test_acknowledged_writes_are_applied_and_rejected_writes_are_not(cluster: Cl
     assert all(client.keys() == written for client in clients)
 
 
-@pytest.mark.thorough
 def test_node_without_quorum_serves_only_serializable_reads(cluster: Cluster) -> None:
     last, *others = cluster.nodes
     client = Client(last)
@@ -141,7 +138,6 @@ def test_node_without_quorum_serves_only_serializable_reads(cluster: Cluster) ->
     assert client.keys() == {"k", "again"}
 
 
-@pytest.mark.thorough
 def test_member_list_has_client_urls_of_all_members(cluster: Cluster) -> None:
     expected_urls = {f"node-{node.node}": [f"http://{node.config.listen['etcd']}"] for node in cluster.nodes}
     clients = [Client(node) for node in cluster.nodes]

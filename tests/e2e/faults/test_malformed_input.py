@@ -90,7 +90,6 @@ def send_and_expect_close(address: Address, data: bytes) -> bytes:
 OVERSIZED_LENGTH = struct.pack(">i", MIB + 1)
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -114,7 +113,6 @@ def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster)
     assert node.log_text().count("WARNING quorate.zookeeper") <= 3 * len(cases)
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_request_in_session_returns_error(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -146,7 +144,6 @@ def test_node_survives_random_bytes_on_every_port(cluster: Cluster) -> None:
     assert node.is_running()
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_incomplete_connect_request_times_out(cluster: Cluster) -> None:
     """The node waits at most ten seconds for the rest of a connect request."""
@@ -183,7 +180,6 @@ def hello(target: Node, **changes: Any) -> bytes:
     return bytes(FrameEncoder().encode(msgspec.structs.replace(valid, **changes)))
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -210,7 +206,6 @@ def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Clus
 
 
 @pytest.mark.usefixtures("others_unaffected")
-@pytest.mark.thorough
 def test_silent_peer_connection_times_out(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     with socket.create_connection(node.config.listen.peer) as connection:
@@ -222,7 +217,6 @@ def test_silent_peer_connection_times_out(cluster: Cluster) -> None:
 # --- the admin port -----------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_input_on_admin_port_returns_http_error(cluster: Cluster) -> None:
     address = cluster.nodes[0].config.listen.admin
@@ -252,11 +246,8 @@ def raised_file_limit(count: int) -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@pytest.mark.parametrize(
-    "with_session", [pytest.param(True, id="sessions"), pytest.param(False, id="bare", marks=pytest.mark.thorough)]
-)
+@pytest.mark.parametrize("with_session", [pytest.param(True, id="sessions"), pytest.param(False, id="bare")])
 @pytest.mark.usefixtures("others_unaffected")
-@pytest.mark.thorough
 def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with_session: bool) -> None:
     node = cluster.nodes[0]
     before_bytes = node.resident_bytes()
@@ -284,7 +275,6 @@ def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with
         assert grown_bytes < 40 * MIB
 
 
-@pytest.mark.thorough
 def test_connections_over_the_limit_are_rejected(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings={"limits": {"max_connections": 20}}).start()
     node = cluster.nodes[0]
@@ -304,7 +294,6 @@ def test_connections_over_the_limit_are_rejected(make_cluster: MakeCluster) -> N
         assert late.open_session(10_000) == 10_000
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -334,7 +323,6 @@ def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
     assert peak_bytes[0] < 8 * limit_bytes
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_near_limit_transaction_and_session_cleanup_do_not_disturb_others(cluster: Cluster) -> None:
     client = cluster.client([cluster.nodes[1]])

@@ -27,7 +27,6 @@ def quorate_status(cluster: Cluster, node: int, *options: str) -> subprocess.Com
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-@pytest.mark.thorough
 def test_nodes_stop_cleanly_on_signal_and_keep_their_data(cluster: Cluster) -> None:
     client = cluster.client()
     client.create("/kept", b"for good")
@@ -47,7 +46,6 @@ def test_nodes_stop_cleanly_on_signal_and_keep_their_data(cluster: Cluster) -> N
         assert "torn tail" not in node.log_text(), "a clean shutdown must not leave a torn tail"
 
 
-@pytest.mark.thorough
 def test_single_node_cluster_survives_kill_9(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1).start()
     [node] = cluster.nodes
@@ -62,7 +60,6 @@ def test_single_node_cluster_survives_kill_9(make_cluster: MakeCluster) -> None:
     assert quorate_status(cluster, 0).returncode == 0
 
 
-@pytest.mark.thorough
 def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
     leader = cluster.leader()
     result = quorate_status(cluster, leader.node, "--json")
@@ -87,7 +84,6 @@ def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
     assert quorate_status(cluster, leader.node).returncode == 1
 
 
-@pytest.mark.thorough
 def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeCluster) -> None:
     settings = {**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}
     cluster = make_cluster(settings=settings).start()
@@ -120,7 +116,6 @@ def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeClust
     assert len(cluster.client([lagging]).get_children("/")) == len(names)
 
 
-@pytest.mark.thorough
 def test_suspended_leader_is_replaced_and_becomes_follower(cluster: Cluster) -> None:
     old = cluster.leader()
     others = cluster.followers()
@@ -167,7 +162,6 @@ def test_suspended_leader_is_replaced_and_becomes_follower(cluster: Cluster) -> 
     assert old_leader_client.retry(old_leader_client.set, "/counted", b"y").version > stat.version
 
 
-@pytest.mark.thorough
 def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> None:
     leader = cluster.leader()
     followers = cluster.followers()
@@ -201,7 +195,6 @@ def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> Non
         )
 
 
-@pytest.mark.thorough
 def test_session_moves_to_another_node_only_with_its_password(cluster: Cluster) -> None:
     first, second, third = (node.config.listen["zookeeper"] for node in cluster.nodes)
     with RawClient(first) as before, RawClient(second) as impostor, RawClient(third) as after:

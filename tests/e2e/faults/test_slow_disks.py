@@ -21,7 +21,6 @@ def slow_sync_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return flag
 
 
-@pytest.mark.thorough
 def test_writes_succeed_on_slow_disks_across_leader_failure(make_cluster: MakeCluster, slow_sync_flag: Path) -> None:
     cluster = make_cluster().start()
     client = cluster.client()

@@ -29,7 +29,7 @@ from tests.support.e2e.preload import FAST_CLOCK, SLOW_SYNCS, build_library
 from tests.support.e2e.rolling_restart import Writer
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 
 def doctor(cluster: Cluster, *arguments: str) -> Result:

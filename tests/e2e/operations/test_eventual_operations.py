@@ -24,7 +24,7 @@ from tests.support.e2e.cluster import Cluster, Node, eventually, fail, quorate, 
 from tests.support.e2e.shards import change, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 KEYS = [f"c{number}" for number in range(40)]
 

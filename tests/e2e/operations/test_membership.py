@@ -156,7 +156,6 @@ def roles(members: Mapping[str, Any]) -> dict[int, str]:
     }
 
 
-@pytest.mark.thorough
 def test_membership_changes_lose_no_writes_under_load_and_kill_9(make_cluster: MakeCluster) -> None:
     print(f"QUORATE_CRASH_SEED={SEED}")
     rng = random.Random(SEED)
@@ -194,7 +193,6 @@ def test_membership_changes_lose_no_writes_under_load_and_kill_9(make_cluster: M
         assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
 
 
-@pytest.mark.thorough
 def test_removed_node_cannot_rejoin_but_empty_node_can_be_added(make_cluster: MakeCluster) -> None:
     cluster = make_cluster().start()
     client = cluster.client([cluster.nodes[0]])
@@ -261,7 +259,6 @@ def expect_rejection(cluster: Cluster, *command: str) -> str:
     return error
 
 
-@pytest.mark.thorough
 def test_invalid_membership_change_is_rejected_with_reason(cluster: Cluster, make_cluster: MakeCluster) -> None:
     first = cluster.node(0)
     assert "node 1 is already a member" in expect_rejection(cluster, "member", "add", "1", "127.0.0.1:1")
@@ -280,7 +277,6 @@ def test_invalid_membership_change_is_rejected_with_reason(cluster: Cluster, mak
         other.close()
 
 
-@pytest.mark.thorough
 def test_member_with_other_wire_version_is_rejected(cluster: Cluster) -> None:
     encoder = FrameEncoder()
     node_info = NodeInfo(WIRE_VERSION + 1, "99.0", cluster.name, "", "raft", 7, "0" * 32, "127.0.0.1:1")
@@ -293,7 +289,6 @@ def test_member_with_other_wire_version_is_rejected(cluster: Cluster) -> None:
         assert address in expect_rejection(cluster, "member", "add", "7", address)
 
 
-@pytest.mark.thorough
 def test_last_voter_cannot_be_removed(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1).start()
     assert "last voter" in expect_rejection(cluster, "member", "remove", "0")
@@ -301,7 +296,6 @@ def test_last_voter_cannot_be_removed(make_cluster: MakeCluster) -> None:
     assert "last voter" in expect_rejection(cluster, "member", "remove", "0", "--dry-run")
 
 
-@pytest.mark.thorough
 def test_change_that_would_lose_quorum_is_rejected_unless_forced(cluster: Cluster) -> None:
     [down, *_] = cluster.followers()
     down.kill()

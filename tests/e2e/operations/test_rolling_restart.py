@@ -19,7 +19,6 @@ ELECTION_TIMEOUT_MS = 5_000
 """Long enough that an election after a timeout cannot explain the progress that the test observes."""
 
 
-@pytest.mark.thorough
 def test_rolling_restart_loses_no_write_and_needs_no_election_timeout(make_cluster: MakeCluster) -> None:
     timing = {"election_timeout_ms": ELECTION_TIMEOUT_MS, "max_election_timeout_ms": ELECTION_TIMEOUT_MS}
     cluster = make_cluster(settings={"timing": timing}).start()
@@ -55,7 +54,6 @@ def test_rolling_restart_loses_no_write_and_needs_no_election_timeout(make_clust
         assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
 
 
-@pytest.mark.thorough
 def test_follower_clients_stay_connected_when_leader_stops(cluster: Cluster) -> None:
     leader = cluster.leader()
     client: Any = cluster.client(cluster.followers())
@@ -81,7 +79,6 @@ def test_follower_clients_stay_connected_when_leader_stops(cluster: Cluster) -> 
     assert failures == [] and states == []
 
 
-@pytest.mark.thorough
 def test_leader_transfer_command_moves_leadership(cluster: Cluster) -> None:
     leader = cluster.leader()
     [target, other] = cluster.followers()

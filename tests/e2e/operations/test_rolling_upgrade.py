@@ -83,7 +83,6 @@ def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-@pytest.mark.thorough
 def test_rolling_upgrade_under_load_allows_rollback_until_complete(
     make_cluster: MakeCluster, next_release: Path
 ) -> None:

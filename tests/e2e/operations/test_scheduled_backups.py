@@ -26,7 +26,7 @@ from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_modules, require_program
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 BOTH_ALERTS = ("QuorateBackupFailing", "QuorateBackupOverdue")
 

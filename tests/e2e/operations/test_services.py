@@ -58,7 +58,6 @@ def test_service_is_served_between_enabling_and_disabling(tmp_path: Path) -> Non
         assert re.search(r"^zookeeper +disabled.*\netcd +enabled", service("list"), re.MULTILINE)
 
 
-@pytest.mark.thorough
 def test_enabling_and_disabling_a_service_fails_no_request_of_another(cluster: Cluster) -> None:
     # The clients do not retry, so a lost connection or a rejected write raises. Each uses another node.
     clients, written = [cluster.client([node]) for node in cluster.nodes], []
@@ -88,7 +87,6 @@ def test_enabling_and_disabling_a_service_fails_no_request_of_another(cluster: C
     ]
 
 
-@pytest.mark.thorough
 def test_impossible_and_repeated_changes_have_clear_results(cluster: Cluster) -> None:
     def service(*arguments: str) -> subprocess.CompletedProcess[str]:
         return cluster.command("service", *arguments)
@@ -141,7 +139,6 @@ def test_impossible_and_repeated_changes_have_clear_results(cluster: Cluster) ->
     eventually(lambda: "4 of 4" in service("list").stdout, "the new member serves etcd")
 
 
-@pytest.mark.thorough
 def test_objects_are_enabled_only_with_code_that_loads(tmp_path: Path) -> None:
     code = tmp_path / "shop.py"
     settings: dict[str, Any] = {"objects": {"code": str(code)}}
@@ -159,7 +156,6 @@ def test_objects_are_enabled_only_with_code_that_loads(tmp_path: Path) -> None:
             succeed(cluster.command("service", "disable", "objects", "--yes"))
 
 
-@pytest.mark.thorough
 def test_low_file_limit_is_divided_among_the_enabled_services(tmp_path: Path) -> None:
     limited = ("sh", "-c", 'ulimit -n 200 && exec "$@"', "-")
     with closing(Cluster(tmp_path, 1, wrapper=lambda node: limited, spare_services=("etcd",))) as cluster:
@@ -193,7 +189,6 @@ def test_low_file_limit_is_divided_among_the_enabled_services(tmp_path: Path) ->
         eventually(lambda: zookeeper_limit() == 100, "ZooKeeper gets all descriptors again")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("source", ["backup", "survivor"])
 def test_service_that_was_enabled_again_is_restored(cluster: Cluster, tmp_path: Path, source: str) -> None:
     for key, protocol in (("deleted", "raft"), ("kept", "zab")):
@@ -221,7 +216,6 @@ def test_service_that_was_enabled_again_is_restored(cluster: Cluster, tmp_path: 
     assert "zookeeper is served" in succeed(cluster.command("service", "enable", "zookeeper"))
 
 
-@pytest.mark.thorough
 def test_up_follows_the_services_across_a_restart(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     up.data = tmp_path / "quorate-data"

@@ -27,7 +27,7 @@ from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+pytestmark = pytest.mark.processes
 
 ACCOUNTS = 1_000
 CLIENTS = 8

@@ -36,14 +36,14 @@ def subclasses_defined_in(module: Module, base_modules: set[str] = COMPILED_MODU
                 yield f"{module.name}.{node.name}({name})"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_no_interpreted_class_inherits_from_a_compiled_class() -> None:
     assert [
         subclass for name in MODULES.keys() - COMPILED_MODULES for subclass in subclasses_defined_in(MODULES[name])
     ] == []
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_simulator_modules_have_no_subclasses_outside_their_build() -> None:
     """The demos are exempt, because `quorate simulate` does not run them."""
     assert [

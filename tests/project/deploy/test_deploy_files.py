@@ -23,7 +23,7 @@ def promtool(*arguments: str | Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.needs("promtool")
 def test_every_alert_fires_in_its_rule_test() -> None:
     promtool("test", "rules", ALERT_TESTS)

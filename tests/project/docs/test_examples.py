@@ -22,24 +22,18 @@ TRANSLATIONS = [
     ),
 ]
 
-needs_namespaces = pytest.mark.skipif(
-    not can_isolate(), reason="DOCUMENTATION EXAMPLES NOT TESTED: they need `unshare` and unprivileged user namespaces"
-)
+needs_namespaces = pytest.mark.skipif(not can_isolate(), reason="needs user namespaces")
 
 
 def page_id(page: Page) -> str:
     return str(page.path.relative_to(ROOT))
 
 
+@pytest.mark.needs("unshare")
 @needs_namespaces
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "page",
-    [
-        pytest.param(page, id=page_id(page), marks=[pytest.mark.thorough] if page.is_thorough else [])
-        for page in PAGES
-        if any(block.is_runnable for block in page.blocks)
-    ],
+    "page", [page for page in PAGES if any(block.is_runnable for block in page.blocks)], ids=page_id
 )
 def test_examples_run_as_documented(page: Page) -> None:
     for program in page.required_programs:
@@ -48,6 +42,7 @@ def test_examples_run_as_documented(page: Page) -> None:
     assert result.returncode == 0, result.stdout
 
 
+@pytest.mark.needs("unshare")
 @needs_namespaces
 @pytest.mark.processes
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from playwright.sync_api import Browser, sync_playwright
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
-pytestmark = pytest.mark.thorough  # The build is slow. `test_links.py` checks links and navigation without it.
+pytestmark = pytest.mark.integration  # The build is slow. `test_links.py` checks links and navigation without it.
 
 
 @pytest.fixture(scope="module")

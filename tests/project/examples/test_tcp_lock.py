@@ -129,7 +129,7 @@ async def use_lock(world: ClientWorld) -> None:
             await retry_until_success(lambda: locks.submit(Locks.close, session))  # noqa: B023 - awaited here
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_mutual_exclusion_holds_under_all_faults_on_paxos(simulate: Simulate) -> None:
     coverage = simulate(
         client=use_lock, model="lock", state_machine=Locks, protocol="paxos", seeds=[3, 4], duration_s=8, clients=3

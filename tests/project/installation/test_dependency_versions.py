@@ -1,7 +1,7 @@
 """Tests that a node serves a write and a watch with older versions of its dependencies.
 
-`make thorough` tests the oldest versions that `pyproject.toml` allows. Set `QUORATE_PROTOBUF="4.25.9 5.29.6"` to also
-test specific protobuf versions.
+`make integration` tests the oldest versions that `pyproject.toml` allows. Set `QUORATE_PROTOBUF="4.25.9 5.29.6"` to
+also test specific protobuf versions.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def run_smoke_check_with(packages: list[str], target_dir: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest versions have no wheels for newer Pythons")
 def test_smoke_check_passes_with_oldest_allowed_dependencies(tmp_path: Path) -> None:
     run_smoke_check_with(OLDEST_DEPENDENCIES, tmp_path)

@@ -28,7 +28,7 @@ run()
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 def test_node_uses_full_fsync_and_restarts_on_macos() -> None:
     command = [sys.executable, smoke_check.__file__, MACOS_EMULATION_SCRIPT]

@@ -23,7 +23,7 @@ print(quorate.node.replication.driver.__file__)
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 def test_node_runs_from_a_wheel(tmp_path: Path) -> None:
     compiled = build_state() is BuildState.CURRENT

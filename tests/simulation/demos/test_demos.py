@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.paths import DOCS
 
 MAX_EVENTS = 60
@@ -17,7 +17,7 @@ SLOW_DEMOS = ("consistency-models", "failure-detection", "leases", "choosing")
 
 
 @pytest.mark.parametrize("broken", [False, True], ids=["correct", "broken"])
-@pytest.mark.parametrize("name", [*(name for name in DEMO_NAMES if name not in SLOW_DEMOS), *thorough(*SLOW_DEMOS)])
+@pytest.mark.parametrize("name", [*(name for name in DEMO_NAMES if name not in SLOW_DEMOS), *integration(*SLOW_DEMOS)])
 def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken: bool) -> None:
     demo = load_demo(name)
     outcome = demo.run(broken)

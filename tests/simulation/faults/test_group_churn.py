@@ -22,7 +22,7 @@ INJECTIONS = (
 PLAN = Plan(seed=1, service="etcd", clients=1, operations_per_s=10.0, duration_s=7.0, injections=INJECTIONS)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_groups_are_created_moved_and_dropped() -> None:
     result = run(PLAN, record=True)
     assert result.violation is None, result.violation
@@ -40,14 +40,14 @@ def plan_with_late_service(position: int) -> Plan:
     return next(plan for plan in plans if (late := choose_late_service(plan, 3)) and late.position == position)
 
 
-@pytest.mark.parametrize("position", [0, *(pytest.param(other, marks=pytest.mark.thorough) for other in (1, 2))])
+@pytest.mark.parametrize("position", [0, *(pytest.param(other, marks=pytest.mark.integration) for other in (1, 2))])
 def test_service_is_enabled_during_the_run(position: int) -> None:
     result = run(plan_with_late_service(position))
     assert result.violation is None, result.violation
     assert result.coverage["services enabled"] == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_enabled_service_that_never_listens_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     open_group = GroupManager._open
     monkeypatch.setattr(
@@ -61,7 +61,7 @@ def test_enabled_service_that_never_listens_is_reported(monkeypatch: pytest.Monk
     assert violation is not None and "waiting for all clients to make progress" in violation.text
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_snapshots_that_outlive_their_replica_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SnapshotStore, "remove_all", lambda self, group: None)
     violation = run(PLAN).violation

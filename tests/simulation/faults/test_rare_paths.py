@@ -18,7 +18,7 @@ SEEDS = 12
 """Maximum number of seeds to try. Two or three are usually enough."""
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("protocol", "coverage_keys"),
     [

@@ -93,7 +93,7 @@ def test_transactions_commit_while_slots_move() -> None:
     assert result.coverage["cross-shard commits"] and result.coverage["slot moves"]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_sharded_run_is_deterministic_and_passes_under_all_faults(protocol: str) -> None:
     options = PlanOptions(protocol, "objects", nodes=4, operations_per_s=40, duration_s=8, shards=3)

@@ -299,7 +299,7 @@ def test_injected_raft_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatc
         assert first_failed_check(raft_checks=False) == general_check
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_commit_by_counting_also_breaks_election_restriction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Leader, "_advance_commit", commit_by_counting)
     monkeypatch.setattr(RaftInvariants, "_check_earlier_term_commit", lambda self, view, last: None)
@@ -307,6 +307,6 @@ def test_commit_by_counting_also_breaks_election_restriction(monkeypatch: pytest
     assert first_failed_check(raft_checks=True) == "election restriction"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_unmodified_raft_has_no_violations() -> None:
     assert first_failed_check(raft_checks=True) is None

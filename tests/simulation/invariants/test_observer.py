@@ -111,7 +111,7 @@ class ClusterRun:
         raise AssertionError(f"no leader: {self.cluster.describe()}")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_no_false_positives_under_crashes_and_message_faults() -> None:
     run = ClusterRun(1)
     run.leader()
@@ -137,7 +137,7 @@ def test_no_false_positives_under_crashes_and_message_faults() -> None:
     assert {"role", "commit", "install"} <= {kind for _, kind, _ in run.trace_events}
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_observer_does_not_change_the_run() -> None:
     digests = []
     for observed in (True, False):

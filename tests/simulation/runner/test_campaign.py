@@ -84,7 +84,7 @@ def test_exception_in_run_is_reported_as_violation() -> None:
     assert summaries[4].text == "all the way"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_spinning_run_is_killed_and_other_runs_complete() -> None:
     def limit_s(plan: Plan) -> float:
         return 1.0 if plan.seed == 1 else 60.0
@@ -109,7 +109,7 @@ def test_dead_worker_is_reported_and_replaced() -> None:
     assert "code 9" in summaries[1].text
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_run_is_retried_if_its_process_is_killed() -> None:
     is_first_tick = iter([True])
 

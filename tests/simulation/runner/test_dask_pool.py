@@ -1,4 +1,4 @@
-"""Tests for campaigns on a Dask cluster. The thorough ones start a real scheduler and two worker processes."""
+"""Tests for campaigns on a Dask cluster. The integration ones start a real scheduler and two worker processes."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_missing_dask_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "nonsense://"])
 def test_unreachable_scheduler_is_explained(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
     pytest.importorskip("distributed")
@@ -103,7 +103,7 @@ def test_unreachable_scheduler_is_explained(monkeypatch: pytest.MonkeyPatch, add
     assert result.output.startswith(f"Error: cannot use the Dask scheduler at {address}")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("address", ["localhost", "tls://127.0.0.1:1"])
 def test_command_exits_after_a_malformed_address(address: str) -> None:
     pytest.importorskip("distributed")
@@ -111,7 +111,7 @@ def test_command_exits_after_a_malformed_address(address: str) -> None:
     assert subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 69
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_waiting_for_workers_is_explained_even_with_json(cluster: DaskCluster) -> None:
     campaign = start_campaign("--scheduler", cluster.address)
     assert campaign.stderr is not None
@@ -120,7 +120,7 @@ def test_waiting_for_workers_is_explained_even_with_json(cluster: DaskCluster) -
     assert results_of(campaign, 69)["cluster_error"]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_campaign_with_interruption_and_killed_worker_equals_local_one(cluster: DaskCluster, tmp_path: Path) -> None:
     cluster.start_worker()
     victim = cluster.start_worker("--no-nanny")
@@ -144,7 +144,7 @@ def test_campaign_with_interruption_and_killed_worker_equals_local_one(cluster: 
     assert finished_runs() == 10, "no seed may run twice"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_hung_and_nondeterministic_runs_are_reported(cluster: DaskCluster) -> None:
     cluster.start_worker("--nthreads", "2")
     plans = [Plan(seed=seed) for seed in range(5)]
@@ -154,7 +154,7 @@ def test_hung_and_nondeterministic_runs_are_reported(cluster: DaskCluster) -> No
     assert [summary.plan.seed for summary in summaries if summary.check] == [3]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_closing_a_campaign_frees_the_worker(cluster: DaskCluster) -> None:
     cluster.start_worker()
     assert len(list(run_campaign([Plan(seed=0)], run_passing, cluster.pool))) == 1
@@ -165,7 +165,7 @@ def test_closing_a_campaign_frees_the_worker(cluster: DaskCluster) -> None:
     assert len(list(run_campaign([Plan(seed=0)], run_passing, cluster.pool))) == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_worker_with_different_source_is_refused(cluster: DaskCluster, tmp_path: Path) -> None:
     copy = shutil.copytree(PACKAGE_DIR, tmp_path / "source/quorate", ignore=shutil.ignore_patterns("built"))
     with (copy / "simulation/runtime/loop.py").open("a") as file:
@@ -175,7 +175,7 @@ def test_worker_with_different_source_is_refused(cluster: DaskCluster, tmp_path:
         list(run_campaign([Plan(seed=0)], run_passing, cluster.pool))
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("module", ["quorate", "msgspec"])
 def test_worker_with_broken_installation_is_refused(cluster: DaskCluster, tmp_path: Path, module: str) -> None:
     (tmp_path / "source").mkdir()
@@ -193,7 +193,7 @@ def test_code_identity_differs_without_assertions(monkeypatch: pytest.MonkeyPatc
         assert code_identity.__wrapped__() != expected
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_lost_scheduler_ends_the_campaign(cluster: DaskCluster) -> None:
     with pytest.raises(ClusterError, match="cannot use the Dask scheduler"):
         list(run_campaign([Plan(seed=0)], run_passing, cluster.pool, on_tick=cluster.processes[0].kill))

@@ -122,7 +122,7 @@ def test_quorum_is_usually_but_not_always_available() -> None:
     assert 0.4 < faulty / steps < 0.75
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_generation_is_independent_of_name_order_and_hash_seed() -> None:
     assert generate_injections(7, CONTEXT, list(FAULTS)) == generate_injections(7, CONTEXT, list(FAULTS)[::-1])
     code = (
@@ -157,7 +157,7 @@ def run_with_faults(seed: int, duration_s: float) -> FaultHarness:
     return harness
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, 1])
 def test_cluster_recovers_from_random_faults(seed: int) -> None:
     harness = run_with_faults(seed, 20.0)

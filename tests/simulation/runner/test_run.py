@@ -26,7 +26,7 @@ from quorate.node.replication.group import ReplicatedGroup
 SHORT = PlanOptions(duration_s=10.0)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("service", "seeds", "required", "max_missing"),
     [
@@ -47,7 +47,7 @@ def test_campaign_passes_and_reaches_required_coverage(
     raise AssertionError(f"no run covered {sorted(missing)}")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("service", ["zookeeper", "etcd"])
 def test_runs_are_deterministic(service: str) -> None:
     report = run_cli_campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
@@ -62,14 +62,14 @@ def run_cli_campaign(*options: str) -> Any:
     return json.loads(process.stdout)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_five_node_run_passes() -> None:
     result = run_seed(1, replace(SHORT, nodes=5))
     assert result.violation is None
     assert result.coverage["operations"] > 500
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "protocol",
     ["zab", "paxos", "cluster=raft,zookeeper=paxos"],
@@ -80,7 +80,7 @@ def test_run_passes_with_every_protocol(protocol: str) -> None:
     assert result.coverage["elections"] > 1
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_flexible_quorums_run_without_membership_changes() -> None:
     result = run_seed(4, replace(SHORT, protocol="paxos:3+1"))
     assert result.violation is None
@@ -89,13 +89,13 @@ def test_flexible_quorums_run_without_membership_changes() -> None:
     assert not MEMBERSHIP_CHANGING_FAULTS & set(result.plan.faults)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_small_cluster_passes_without_faults(nodes: int) -> None:
     assert run_seed(1, replace(SHORT, nodes=nodes, duration_s=5.0, faults=())).violation is None
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_recording_does_not_change_the_run() -> None:
     plan = generate_plan(3, SHORT)
     recorded, plain = run(plan, record=True), run(plan)
@@ -105,13 +105,13 @@ def test_recording_does_not_change_the_run() -> None:
     assert plain.trace is None
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_different_seeds_give_different_runs() -> None:
     short = replace(SHORT, duration_s=2.0, faults=())
     assert run_seed(1, short).digest != run_seed(2, short).digest
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_run_is_independent_of_earlier_runs_in_process() -> None:
     options = replace(SHORT, duration_s=6.0)
     first = run_seed(7, options).digest
@@ -120,7 +120,7 @@ def test_run_is_independent_of_earlier_runs_in_process() -> None:
     assert run_seed(7, options).digest == first
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_run_is_independent_of_hash_seed() -> None:
     script = (
         "from quorate.lab.simulation.runner.run import PlanOptions, run_seed; "

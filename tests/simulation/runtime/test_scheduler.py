@@ -18,7 +18,7 @@ from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.lab.simulation.runtime.machine import EPOCH_MS, MachineLost
 from quorate.lab.simulation.runtime.scheduler import DeadlockError, Simulation, UnhandledError
 from tests.support.event_loops import Recorder
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 SERVER, CLIENT = "10.0.0.1", "10.0.1.1"
 PORT = 2181
@@ -458,9 +458,9 @@ def test_digest_depends_on_content_and_timing() -> None:
     assert len({digest(b"same", 0.1), digest(b"sane", 0.1), digest(b"same", 0.2)}) == 3
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize(
-    ("scenario", "processes"), [(cluster_digest, 2), *thorough((cluster_digest, 3), (run_echo_scenario, 3))]
+    ("scenario", "processes"), [(cluster_digest, 2), *integration((cluster_digest, 3), (run_echo_scenario, 3))]
 )
 def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int], object], processes: int) -> None:
     script = (

@@ -13,7 +13,7 @@ from examples.simulate_counter import Counter, check_exactly_once, increment, re
 from quorate.lab.checking.history import Operation
 from quorate.lab.checking.models import IMPOSSIBLE, Action, Model, State
 from quorate.lab.simulation.user import ClientWorld, Simulate, StateMachineClient
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed
 
@@ -53,7 +53,7 @@ def test_register_is_linearizable(simulate: Simulate) -> None:
     assert coverage["read"] and coverage["write"] and coverage["cas"]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_same_seed_gives_same_run() -> None:
     def run_once() -> dict[str, int]:
         return user_code.simulate()(increment, state_machine=Counter, seeds=[5], duration_s=4)
@@ -66,7 +66,7 @@ def test_same_seed_gives_same_run() -> None:
     [
         (user_code.RandomResultCounter, "state machine agreement", "command 1, b'increment'"),
         (user_code.RaisingCounter, "state machine failed", "ZeroDivisionError: seven"),
-        *thorough(
+        *integration(
             (user_code.LocalClockCounter, "state machine agreement", "commands, the snapshot of node 0 is b'"),
             (user_code.StrResultCounter, "state machine failed", "TypeError: the result must be bytes, got 'no bytes'"),
         ),
@@ -83,7 +83,7 @@ def test_buggy_state_machine_is_detected(machine: type[Counter], check: str, exp
     ("machine", "expected_text"),
     [
         (user_code.IncompleteSnapshotCounter, "returned b'"),
-        *thorough(
+        *integration(
             (user_code.AdditiveRestoreCounter, "was restored from the snapshot b'"),
             (user_code.StaleStateCounter, "was restored from the snapshot b'"),
         ),
@@ -126,7 +126,7 @@ def test_final_check_compares_full_states() -> None:
         )
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_retry_after_unknown_outcome_is_detected() -> None:
     with pytest.raises(Failed) as failed:
         user_code.simulate()(
@@ -246,7 +246,7 @@ def test_unfinished_operation_is_recorded_with_unknown_outcome() -> None:
     assert (second.f, second.result, second.process) == ("read", 5, "client-0/2")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_correct_zookeeper_lock_passes(simulate: Simulate) -> None:
     coverage = simulate(
         user_code.counting_client(user_code.acquire),
@@ -260,7 +260,7 @@ def test_correct_zookeeper_lock_passes(simulate: Simulate) -> None:
     assert coverage["locks released"] and coverage["lock was taken"]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_buggy_zookeeper_lock_is_detected() -> None:
     with pytest.raises(Failed, match=r"check    user check\n  message  two increments returned the same value"):
         user_code.simulate()(

@@ -7,10 +7,10 @@ import pytest
 from quorate.lab.simulation.runner.run import PlanOptions, run_seed
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory, Hold, IndexedRead, SessionRecord
 from quorate.services.consul.api.request import _Read
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 
-@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
 def test_consul_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="consul", protocol=protocol, duration_s=5.0))
     assert result.violation is None

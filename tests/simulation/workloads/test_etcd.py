@@ -53,7 +53,7 @@ def faulty_run() -> tuple[EtcdClients, Counter[str], str]:
     return workload, result.coverage, result.digest
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_run_with_faults_is_linearizable_and_reaches_coverage(
     faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:
@@ -80,7 +80,7 @@ def test_tampered_history_is_detected(faulty_run: tuple[EtcdClients, Counter[str
         read.response.kvs[0].value = value
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_recording_does_not_change_the_run(
     faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:
@@ -102,7 +102,7 @@ def test_run_works_with_few_clients_and_operations() -> None:
     assert 60 < result.coverage["operations"] < 200
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_auth_is_enabled_while_clients_run() -> None:
     result = run(Plan(seed=5, service="etcd", duration_s=7.0, clients=5))
     assert result.violation is None, result.violation

@@ -16,10 +16,10 @@ from quorate.lab.simulation.workloads.eventual.history import (
     RequestRecord,
 )
 from quorate.services.objects.eventual.requests import Replicas
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 
-@pytest.mark.parametrize(("nodes", "shards", "duration_s"), [(3, 1, 4.0), *thorough((5, 3, 20.0))])
+@pytest.mark.parametrize(("nodes", "shards", "duration_s"), [(3, 1, 4.0), *integration((5, 3, 20.0))])
 def test_eventual_workload_passes_under_all_faults(nodes: int, shards: int, duration_s: float) -> None:
     options = PlanOptions(service="eventual", nodes=nodes, shards=shards, duration_s=duration_s, operations_per_s=50)
     result = run_seed(3, options)

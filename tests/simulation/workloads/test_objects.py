@@ -8,10 +8,10 @@ from quorate.lab.simulation.runner.run import PlanOptions, run_seed
 from quorate.lab.simulation.runtime import machine
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 
-@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
 def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
     assert result.violation is None
@@ -19,7 +19,7 @@ def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     assert all(result.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_unsharded_run_passes_if_every_clock_is_behind_the_true_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """User code dates its tasks by the true time, so they fall due only after the clocks are synchronized."""
     monkeypatch.setattr(machine, "EPOCH_MS", machine.EPOCH_MS - 20 * 60_000)

@@ -106,7 +106,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_run_with_faults_is_linearizable_and_reaches_coverage() -> None:
     harness = WorkloadHarness(Plan(seed=2, clients=CLIENTS))
     harness.run_faults()
@@ -123,7 +123,7 @@ def test_run_with_faults_is_linearizable_and_reaches_coverage() -> None:
     assert result.operations > 1_000
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_clients_stop_at_max_operations_and_runs_are_deterministic() -> None:
     def run() -> tuple[str, int, list[str]]:
         harness = WorkloadHarness(Plan(seed=5, clients=CLIENTS, max_operations=30))
@@ -138,7 +138,7 @@ def test_clients_stop_at_max_operations_and_runs_are_deterministic() -> None:
     assert first == run()
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_simulated_workload_reports_progress_traces_and_violations() -> None:
     trace = Trace()
     harness = WorkloadHarness(Plan(seed=3, clients=4, operations_per_s=40.0, client_numbers=(0, 3)), trace)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tests.support.consul.servers import Agent
 from tests.support.e2e.cluster import READY_TIMEOUT_S
-from tests.support.e2e.conda_programs import find_program
+from tests.support.programs import require_program
 
 
 @dataclass
@@ -17,7 +17,7 @@ class Cli:
 
     def command(self, words: str, *arguments: object) -> list[str]:
         environment = [f"CONSUL_HTTP_ADDR={self.agent.address}", f"CONSUL_HTTP_TOKEN={self.token}"]
-        return ["env", *environment, find_program("consul"), *words.split(), *map(str, arguments)]
+        return ["env", *environment, require_program("consul"), *words.split(), *map(str, arguments)]
 
     def __call__(self, words: str, *arguments: object, code: int = 0) -> str:
         """Run `consul WORDS ARGUMENTS`, check its exit code, and return its output."""

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 JARS = [Path("/usr/share/java") / name for name in ("curator-recipes.jar", "slf4j-nop.jar")]
 """The manifest of the first JAR lists all of its dependencies."""
 JAVA = ["java", "-XX:TieredStopAtLevel=1", "-cp", ":".join(map(str, JARS))]
-HAS_CURATOR = shutil.which("javac") is not None and all(jar.exists() for jar in JARS)

@@ -36,7 +36,7 @@ def test_copy_has_its_own_session_and_randomness(address: str) -> None:
             pickle.dumps(lock)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_client_works_in_a_spawned_process(address: str) -> None:
     with quorate.Client(address) as client, ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         with client.lock("pickled"):

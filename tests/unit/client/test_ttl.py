@@ -19,7 +19,7 @@ async def granted_ttl(client: quorate.AsyncClient, key: str) -> int:
     return (await client._context.etcd.lease_time_to_live(LeaseTimeToLiveRequest(ID=entry.lease))).grantedTTL
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_key_outlives_its_client_and_then_expires(address: str) -> None:
     with quorate.Client(address) as writer:
         writer.put("ttl/kept", 1, ttl=2)

@@ -18,7 +18,7 @@ from tests.support.consensus.raft_invariants import RaftChecker
 from tests.support.consensus.random_walk import DATA_LOSS_PROFILES, FaultProfile, RandomWalk, walk_until_covered
 from tests.support.consensus.sim_cluster import Envelope, SimCluster
 from tests.support.consensus.zab_invariants import ZabChecker
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 
 def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: int | None = None) -> RandomWalk:
@@ -30,7 +30,7 @@ def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: i
     return walk
 
 
-@pytest.mark.parametrize("min_walks", [1, *thorough(3)])
+@pytest.mark.parametrize("min_walks", [1, *integration(3)])
 @pytest.mark.parametrize("profile", DATA_LOSS_PROFILES)
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultProfile, min_walks: int) -> None:
@@ -44,7 +44,7 @@ def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultPr
     walk_until_covered(map(walk, range(30)), {"changes": 6, "lost data directories": 6}, at_least=min_walks)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_voter_that_missed_a_change_does_not_count_a_wiped_server(protocol: str) -> None:
     def walk(seed: int) -> dict[str, int]:

@@ -117,7 +117,7 @@ def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> 
 
 
 @pytest.mark.parametrize(
-    "protocol", ["raft", *(pytest.param(name, marks=pytest.mark.thorough) for name in ("paxos", "zab"))]
+    "protocol", ["raft", *(pytest.param(name, marks=pytest.mark.integration) for name in ("paxos", "zab"))]
 )
 def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -> None:
     group = cluster.create((0, 1, 2), protocol)
@@ -254,7 +254,7 @@ def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> No
     cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None, 5)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 16))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 16))])
 def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
     cluster = Cluster(seed=seed)
     random = cluster.random
@@ -350,7 +350,7 @@ def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
     assert cluster.nodes[0].members.version > old_target
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster) -> None:
     other = cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))
@@ -386,7 +386,7 @@ def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(clu
     cluster.wait_for(lambda: cluster.nodes[0].members.version == 3 or None)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_many_groups_survive_a_restart_and_a_membership_change(cluster: Cluster) -> None:
     groups = [cluster.create() for _ in range(256)]
     cluster.lose_power(0)

@@ -17,7 +17,7 @@ from tests.support.node.multi_group_cluster import Cluster
 TIMEOUT_S = TimingConfig().election_timeout_ms / 1000
 
 pytestmark = pytest.mark.parametrize(
-    "protocol", ["raft", *(pytest.param(name, marks=pytest.mark.thorough) for name in ("paxos", "zab"))]
+    "protocol", ["raft", *(pytest.param(name, marks=pytest.mark.integration) for name in ("paxos", "zab"))]
 )
 
 

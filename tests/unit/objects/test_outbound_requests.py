@@ -163,7 +163,7 @@ def test_request_to_an_unlisted_host_becomes_a_dead_letter() -> None:
     assert (failure.is_permanent, failure.error) == (True, "the host b.example is not in objects.outbound_allow_list")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_test_server_applies_the_allow_list_and_captures_secrets_by_name() -> None:
     settings = {"objects.outbound_allow_list": ["a.example"]}
     with quorate.Server(objects=[Hook], settings=settings) as server, quorate.Objects(server.objects) as hooks:

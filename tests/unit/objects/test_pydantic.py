@@ -405,7 +405,7 @@ def test_task_list_omits_arguments_with_secrets() -> None:
     assert [task.body for task in page.tasks] == [None, {"line": {"item": "tea"}}]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_queue_and_configuration_keep_every_field() -> None:
     with quorate.Server() as server, quorate.Client(server.address) as client:
         queue, config = client.queue("logins", attempts=2), client.config("shop")

@@ -25,7 +25,7 @@ from quorate.services.api import ReadInfo, ReadOptions
 from quorate.statemachine.frontend import InProcessFrontend
 from tests.support.bank_state_machine import Account, Bank, Company
 from tests.support.fixtures.peer_addresses import Peers
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.sample_state_machine import SoldOut, Stock
 
 pytestmark = pytest.mark.processes  # these tests run in real time
@@ -91,7 +91,7 @@ def test_forming_and_stopping_a_cluster_does_not_warn_of_lost_links(caplog: pyte
     assert "lost the link" not in caplog.text
 
 
-@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
 def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol) as cluster:
@@ -108,7 +108,7 @@ def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
 def test_restarted_cluster_recovers_from_snapshot_and_log(protocol: str) -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol, snapshot_threshold_bytes=1 << 18) as cluster:
@@ -161,7 +161,7 @@ def test_state_is_unchanged_after_a_restart_from_a_snapshot() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
 def test_failing_command_stops_the_leader_and_is_applied_after_a_fix(
     tmp_path: Path, peers: Peers, protocol: str
 ) -> None:
@@ -246,7 +246,7 @@ async def quorate_command(*arguments: str) -> None:
     assert process.returncode == 0, output.decode()
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_members_can_be_added_and_removed_with_the_cli(tmp_path: Path, peers: Peers) -> None:
     *addresses, first_admin, last_admin = peers(6)
     admins = {0: first_admin, 3: last_admin}
@@ -585,8 +585,8 @@ def assert_ports_free(*addresses: str) -> None:
         socket.create_server((host, int(port))).close()
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("how", ["cancel", *thorough("stop")])
+@pytest.mark.integration
+@pytest.mark.parametrize("how", ["cancel", *integration("stop")])
 def test_interrupted_start_releases_ports_and_data(tmp_path: Path, peers: Peers, how: str) -> None:
     peer, admin = peers(2)
     stock = quorate.AsyncReplicated(Stock, node=0, members={0: peer}, data_dir=tmp_path, admin=admin)

@@ -44,7 +44,7 @@ def test_killed_leader_is_replaced_and_catches_up_after_restart(quorate_cluster:
     assert [call_consul(address, "GET", "kv/a?raw") for address in quorate_cluster.consul] == [1] * 3
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_partitioned_leader_serves_no_requests_until_healed(quorate_cluster: Cluster) -> None:
     with quorate.Client(quorate_cluster.address) as client, quorate_cluster.partition() as partition:
         assert quorate_cluster.leader() != partition.node
@@ -64,7 +64,7 @@ def test_partitioned_leader_serves_no_requests_until_healed(quorate_cluster: Clu
         assert client.get("a") is not None
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_cluster_leaks_no_threads_or_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Case(ClusterTestCase):
         """A test case that uses the cluster and then restarts a node with an invalid configuration."""
@@ -92,7 +92,7 @@ def test_cluster_leaks_no_threads_or_files(tmp_path: Path, monkeypatch: pytest.M
     assert not [*tmp_path.iterdir()]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_objects_are_served_and_any_node_can_be_isolated(tmp_path: Path) -> None:
     code = tmp_path / "shop.py"
     code.write_text("import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n")

@@ -8,7 +8,7 @@ Start with `modules`, which lists what is compiled. `quorate compile` calls `bui
 of the source and stores the result in `built/` with a digest of that source. `quorate node` uses `finder` to import
 from `built/` if the digest still matches.
 
-Nodes, `quorate simulate` and the tests under `make test` use the compiled modules. Users' programs and mutants run the
+Nodes, `quorate simulate` and `make integration` use the compiled modules. Users' programs and mutants run the
 source. `quorate compile --simulator` makes a second, larger build that only `quorate simulate` loads.
 `tests/project/compilation` checks that both behave alike: simulating one seed with either gives a byte-identical trace.
 """

@@ -127,7 +127,7 @@ def test_spinner_is_shown_only_on_a_terminal_and_stops_after_an_error() -> None:
     assert terminal.getvalue().endswith(ERASE_LINE)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 def test_ctrl_c_in_a_real_terminal_erases_the_bar_and_leaves_the_cursor_visible(tmp_path: Path) -> None:
     terminal = Terminal(cli_argv("simulate", "--seeds", "999", "--jobs", "1", "--output", str(tmp_path)), os.environ)

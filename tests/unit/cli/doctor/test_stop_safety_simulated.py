@@ -34,7 +34,7 @@ def test_node_that_is_shutting_down_does_not_count() -> None:
     cluster.wait_until(lambda: not cluster.nodes.is_up(leader))
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_restarted_node_counts_only_when_it_has_caught_up() -> None:
     cluster = Cluster()
     cluster.sleep(2)
@@ -46,7 +46,7 @@ def test_restarted_node_counts_only_when_it_has_caught_up() -> None:
     assert len(cluster.shard(follower).store.objects) == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_node_with_the_only_copy_of_a_write_must_stay() -> None:
     cluster = EventualCluster()
     cluster.sleep(2)
@@ -63,7 +63,7 @@ def test_node_with_the_only_copy_of_a_write_must_stay() -> None:
     cluster.wait_until(lambda: not reasons(cluster.nodes, 0))
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_writes_in_flight_and_a_dead_replica_do_not_forbid_stopping() -> None:
     cluster = EventualCluster(5)
     cluster.nodes.kill(4)

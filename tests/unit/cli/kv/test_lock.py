@@ -32,7 +32,7 @@ def test_command_receives_increasing_fencing_token(url: str) -> None:
     assert 0 < int(lines[0][1]) < int(lines[1][1])
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_commands_run_one_at_a_time(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
     script = f'echo "$QUORATE_FENCING_TOKEN" >> {log}; kill -0 $$; kill -0 $$; echo "$QUORATE_FENCING_TOKEN" >> {log}'
@@ -46,7 +46,7 @@ def test_commands_run_one_at_a_time(url: str, tmp_path: Path) -> None:
     assert [len([*group]) for _, group in itertools.groupby(tokens)] == [2, 2, 2, 2]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_exit_code_identifies_each_failure(server: Server) -> None:
     assert run_cli(server.address, "lock", "codes", "--", "no-such-command").returncode == 127
     assert (
@@ -132,7 +132,7 @@ def test_command_is_terminated_when_session_expires(dedicated_server: Server, ho
     assert holder.returncode == 125
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_commands_never_overlap_when_holder_is_killed_or_suspended(
     dedicated_server: Server, holder: Process, tmp_path: Path, signal_number: signal.Signals

@@ -46,7 +46,7 @@ def test_one_of_several_holders_needs_a_token(server: Server) -> None:
         assert [holder.token for holder in first.holders()] == [first.token]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_the_lease_of_an_etcd_holder_is_revoked(server: Server) -> None:
     require_etcd("etcdctl")
     with Client(server.address) as client, running_etcdctl([server.address], "lock", "quorate/locks/go") as holder:

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.integration
 
 SVG = "{http://www.w3.org/2000/svg}"
 

@@ -117,7 +117,7 @@ def test_custom_quorum_sizes_run_on_real_nodes_only_if_node_count_matches() -> N
     assert real_protocols(replace(options, nodes=5)) == ["raft", "paxos:3+1"]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_every_measurement_appears_in_table(results: ComparisonResults) -> None:
     tables = _tables(results)
     steps, latency, losses, duels, partitions, objects, load, kills = tables
@@ -151,7 +151,7 @@ def test_describe_side_summarizes_writes_and_reads() -> None:
     assert describe_side(SideResult("a", 2, 0, 0, 0, 0)) == ("no", "no", "no")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_report_is_complete_and_self_contained(results: ComparisonResults, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     directory = tmp_path / "new" / "report"
@@ -217,7 +217,7 @@ main.main(["compare", "--profile", "continents", "--no-real"], prog_name="quorat
 """
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 def test_real_nodes_are_benchmarked_and_cleaned_up(tmp_path: Path) -> None:
     progress: list[str] = []

@@ -25,7 +25,7 @@ from quorate.lab.simulation.runner.dask_pool import ClusterError
 from quorate.lab.simulation.runner.shrink import ShrinkProgress
 from quorate.lab.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
 from quorate.lab.simulation.tracing.trace import Trace
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import (
     CULPRIT,
@@ -155,7 +155,7 @@ def test_run_prints_coverage(simulate: SimulateCommand) -> None:
     assert re.search(r"^1 run, 60 simulated s in .*: no violation$", result.output, re.MULTILINE)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_only_a_campaign_lists_zero_counters(simulate: SimulateCommand) -> None:
     assert "watches fired" not in simulate("--faults", "none").output
     assert "watches fired" in simulate("--faults", "none", "--seeds", "2", "--jobs", "1").output
@@ -209,7 +209,7 @@ def test_violation_exit_code_takes_precedence_over_write_error(simulate: Simulat
 # --- coverage ------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_campaign_with_all_faults_requires_full_coverage(simulate: SimulateCommand) -> None:
     arguments = ("--seeds", "20", "--faults", "all", "--jobs", "2")
     result = simulate(*arguments, required=("operations", "elections"))
@@ -223,7 +223,7 @@ def test_campaign_with_all_faults_requires_full_coverage(simulate: SimulateComma
     "arguments",
     [
         "--seeds 19 --faults all",
-        *thorough(
+        *integration(
             "--seeds 20 --faults crash", "--seeds 20 --nodes 2", "--seeds 20 --nodes 1", "--seeds 20 --duration 59"
         ),
     ],
@@ -232,7 +232,7 @@ def test_small_campaigns_do_not_require_full_coverage(simulate: SimulateCommand,
     assert simulate(*arguments.split(), required=("snapshots sent",)).exit_code == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_every_fault_must_be_injected_within_100_runs(simulate: SimulateCommand) -> None:
     """Only seeds 5 and above inject the poison fault, so only the last campaign reaches it."""
     assert simulate("--seeds", "99", "--seed", "-99").exit_code == 0
@@ -286,14 +286,14 @@ def test_without_shrinking_the_whole_plan_is_written(simulate: SimulateCommand, 
     ]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_max_shrink_runs_limits_shrinking(simulate: SimulateCommand) -> None:
     result = simulate("--seed", "5", "--max-shrink-runs", "2", run=run_poisoned)
     assert "Shrunk in 2 runs:" in result.output
     assert len(read_plan(Path("quorate-failure-5.plan.json")).injections) > 1
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_keep_going_lists_all_and_shrinks_the_first_of_each_check(simulate: SimulateCommand) -> None:
     result = simulate("--seed", "10", "--seeds", "10", "--keep-going", run=run_failing_some_seeds)
     assert result.exit_code == 1
@@ -306,7 +306,7 @@ def test_keep_going_lists_all_and_shrinks_the_first_of_each_check(simulate: Simu
     ]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_failure_is_reported_as_json(simulate: SimulateCommand) -> None:
     result = simulate("--seed", "5", "--json", run=run_poisoned)
     assert result.exit_code == 1

@@ -52,7 +52,7 @@ def shard(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
         yield lambda *arguments: CliRunner().invoke(main, ["shard", *arguments, "--endpoint", address])
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_changes_are_followed_until_they_finish(cluster: Cluster, shard: Shard) -> None:
     assert shard("reshard", "--shards", "3").stdout == "the cluster has 3 shards\n"
     listed = json.loads(shard("list", "--json").stdout)["shards"]

@@ -246,7 +246,7 @@ def test_node_unreachable_from_command_and_leader_is_a_partition() -> None:
     assert "node 2 is down or partitioned" in result.output
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 def test_a_real_partition_fails_the_command_until_it_heals() -> None:
     with Cluster() as nodes:

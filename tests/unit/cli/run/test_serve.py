@@ -90,7 +90,7 @@ STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n    d
     "release",
     [
         STOCK + "    note: str = ''\n",
-        pytest.param(STOCK.replace("Object", "Object, version=2"), marks=pytest.mark.thorough),
+        pytest.param(STOCK.replace("Object", "Object, version=2"), marks=pytest.mark.integration),
     ],
     ids=["new field", "new version"],
 )

@@ -353,7 +353,7 @@ def test_config_is_restored_after_node_directory_is_deleted(tmp_path: Path) -> N
     assert load_config(tmp_path / "node-1" / "node.toml").join, "it must not form a cluster of its own"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 def test_node_that_lost_its_data_waits_instead_of_forming_new_cluster(tmp_path: Path) -> None:
     ports = dict(zip(("zookeeper", "peer", "admin"), free_ports(3), strict=True))
@@ -390,7 +390,7 @@ def test_node_that_lost_its_data_waits_instead_of_forming_new_cluster(tmp_path: 
     assert run("--fresh") == "leader"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.processes
 @pytest.mark.parametrize("reading", [True, False])
 def test_cluster_stops_cleanly_even_if_stdout_is_closed(tmp_path: Path, reading: bool) -> None:

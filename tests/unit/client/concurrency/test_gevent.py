@@ -11,7 +11,7 @@ import quorate
 from tests.support.paths import ROOT
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_clients_work_with_django_under_gevent(quorate_server: quorate.Server) -> None:
     command = [sys.executable, "-m", "tests.support.client.gevent_app", quorate_server.address]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)

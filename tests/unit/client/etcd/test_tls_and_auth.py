@@ -22,11 +22,12 @@ from tests.support.e2e.cluster import Cluster, PortReservation
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run
 from tests.support.fixtures.client_servers import etcd_34, etcd_35
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.net.certificates import Certificates
+from tests.support.programs import require_program
 
 TIMEOUT_S = 30
-ETCD_VERSIONS = thorough("etcd-3.5", "etcd-3.4")
+ETCD_VERSIONS = integration("etcd-3.5", "etcd-3.4")
 
 
 def etcd_executable(version: str) -> str:
@@ -192,7 +193,7 @@ def test_client_reads_credentials_from_url(auth_server: AuthServer) -> None:
         anonymous.put("k", 1)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_unauthorized_calls_and_watches_fail_immediately(auth_server: AuthServer) -> None:
     async def put_error(user: str, password: str) -> EtcdError | None:
         async with EtcdClient(auth_server.endpoints, Random(1), user=user, password=password) as client:

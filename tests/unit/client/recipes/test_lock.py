@@ -193,7 +193,7 @@ class FirstChoiceRandom:
         return start
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_client_fails_over_from_member_without_leader(quorate_cluster: Cluster) -> None:
     with quorate_cluster.partition() as partition:
         addresses = [*quorate_cluster.addresses]

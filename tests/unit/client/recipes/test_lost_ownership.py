@@ -149,7 +149,7 @@ class RevisionBumpingServer(RestorableServer):
 
 
 @pytest.mark.parametrize(
-    "server_class", [RestorableServer, pytest.param(RevisionBumpingServer, marks=pytest.mark.thorough)]
+    "server_class", [RestorableServer, pytest.param(RevisionBumpingServer, marks=pytest.mark.integration)]
 )
 def test_clients_resynchronize_after_a_restore(tmp_path: Path, server_class: type[RestorableServer]) -> None:
     cluster = server_class(tmp_path)

@@ -14,7 +14,7 @@ from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 
 @pytest.fixture
@@ -190,7 +190,7 @@ def test_delays_use_wall_clock(address: str) -> None:
             assert job.value == "in an hour"
 
 
-@pytest.mark.parametrize("address", ["quorate", *thorough("etcd-3.5", "etcd-3.4")], indirect=True)
+@pytest.mark.parametrize("address", ["quorate", *integration("etcd-3.5", "etcd-3.4")], indirect=True)
 def test_job_of_lost_worker_is_redelivered(client: quorate.Client, address: str) -> None:
     jobs = client.queue("lost", attempts=2)
     jobs.put("fragile")
@@ -261,7 +261,7 @@ async def work_under_contention(address: str) -> None:
         assert sorted(done) == sorted([*range(100)] * 2) and all(lost)
 
 
-@pytest.mark.parametrize("address", ["quorate", *thorough("etcd-3.5", "etcd-3.4")], indirect=True)
+@pytest.mark.parametrize("address", ["quorate", *integration("etcd-3.5", "etcd-3.4")], indirect=True)
 def test_each_job_runs_once_despite_lost_responses(address: str) -> None:
     asyncio.run(work_under_contention(address))
 

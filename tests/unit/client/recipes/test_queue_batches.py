@@ -93,7 +93,7 @@ def test_duplicate_returns_the_original_even_after_it_is_done(client: quorate.Cl
     assert jobs.put("after the window", dedup_id="new") != ids[1]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_deduplication_id_is_deleted_after_its_window(client: quorate.Client) -> None:
     jobs = client.queue("window")
     with client.watch("quorate/queues/window/dedup/a") as changes:

@@ -16,7 +16,7 @@ from quorate.lab.comparison.commits import (
 from quorate.lab.comparison.profiles import CONTINENTS, PROFILES, SLOW_NODE, STEPS, VARIANTS, NetworkProfile
 from quorate.lab.comparison.testbed import BenchmarkConfig, NoLeaderError
 from quorate.net.grpc.status import Code, GrpcError
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 SMALL_WORKLOAD = CommitWorkload(requests=6, loaded_writes=80)
 MAX_CPU_TIME_MS = 1.0
@@ -29,7 +29,7 @@ def run_commit_benchmark(
     return measure_commits(BenchmarkConfig(VARIANTS[variant], nodes, profile, seed), SMALL_WORKLOAD)
 
 
-@pytest.mark.parametrize("variant", ["flexible", *thorough(*(name for name in VARIANTS if name != "flexible"))])
+@pytest.mark.parametrize("variant", ["flexible", *integration(*(name for name in VARIANTS if name != "flexible"))])
 def test_each_request_type_takes_the_expected_number_of_round_trips(variant: str) -> None:
     """A round trip takes 100 ms.
 
@@ -53,7 +53,7 @@ def test_leader_that_is_a_quorum_alone_does_not_wait_for_followers() -> None:
     assert result.write_at_leader.p50_ms < MAX_CPU_TIME_MS
 
 
-@pytest.mark.parametrize("variant", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("variant", ["raft", *integration("paxos", "zab")])
 def test_single_write_takes_three_messages_per_follower(variant: str) -> None:
     """The messages are the entry, the acknowledgement and the commit.
 
@@ -74,7 +74,7 @@ def test_leader_and_followers_sync_in_parallel() -> None:
     assert result.write_at_leader.p50_ms - 100 == pytest.approx(100 + 20, abs=MAX_CPU_TIME_MS)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_smaller_quorum_commits_with_nearby_nodes() -> None:
     result = {name: run_commit_benchmark(name, 5, CONTINENTS) for name in ("paxos", "flexible")}
     # Two nodes are in Europe, and the third is in America.
@@ -84,13 +84,13 @@ def test_smaller_quorum_commits_with_nearby_nodes() -> None:
     assert result["flexible"].write_at_leader.p50_ms < 2
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_slow_node_does_not_delay_commits() -> None:
     slow, rack = run_commit_benchmark("zab", profile=SLOW_NODE), run_commit_benchmark("zab", profile=PROFILES["rack"])
     assert slow.write_at_leader.p50_ms < 1.5 * rack.write_at_leader.p50_ms
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_results_are_determined_by_the_seed() -> None:
     first, repeated, other = (
         run_commit_benchmark("paxos", profile=PROFILES["rack"], seed=seed) for seed in ("0", "0", "1")
@@ -113,7 +113,7 @@ def test_flexible_quorums_always_intersect(nodes: int) -> None:
     VARIANTS["flexible"].build(nodes)
 
 
-@pytest.mark.parametrize("failure_mode", [*thorough("with an error"), "unnoticed"])
+@pytest.mark.parametrize("failure_mode", [*integration("with an error"), "unnoticed"])
 def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
     failure_mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

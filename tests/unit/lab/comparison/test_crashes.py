@@ -12,9 +12,9 @@ from quorate.lab.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverRe
 from quorate.lab.comparison.profiles import PROFILES, VARIANTS
 from quorate.lab.comparison.recorder import campaign_term
 from quorate.lab.comparison.testbed import BenchmarkConfig
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.integration
 
 ELECTION_TIMEOUT_S, HEARTBEAT_S = 0.300, 0.080
 
@@ -25,7 +25,7 @@ def run_crash_benchmark(
     return measure_crashes(BenchmarkConfig(VARIANTS[variant], 3, PROFILES[profile], seed), crash, trials)
 
 
-@pytest.mark.parametrize("variant", ["raft", *thorough("paxos", "zab")])
+@pytest.mark.parametrize("variant", ["raft", *integration("paxos", "zab")])
 def test_process_crash_is_detected_immediately_and_power_loss_after_a_timeout(variant: str) -> None:
     killed, power_loss = (
         run_crash_benchmark(variant, CrashType.PROCESS, 4),

@@ -33,7 +33,7 @@ def test_plan_covers_every_profile_crash_and_partition_for_each_variant() -> Non
     assert Counter(task.profile for task in tasks if task.objects is not None) == dict.fromkeys(PROFILES, 3)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_results_are_grouped_by_benchmark_profile_and_variant() -> None:
     tasks = [
         BenchmarkTask(TINY_OPTIONS, "raft", "rack", crash=CrashType.PROCESS),
@@ -47,7 +47,7 @@ def test_results_are_grouped_by_benchmark_profile_and_variant() -> None:
     assert results.steps["raft"].quorum_round_trip_ms == pytest.approx(100)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_error_names_the_failed_task() -> None:
     with pytest.raises(TaskFailedError, match=r"(?s)raft on nonsense, \w+.*KeyError"):
         compare(

@@ -27,7 +27,7 @@ def test_minority_accepts_only_level_one_and_replicas_converge() -> None:
     assert result.eventual_converged_s is not None and 0 < result.eventual_converged_s < 10
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_level_one_takes_no_round_trip() -> None:
     result = measure_objects(BenchmarkConfig(VARIANTS["raft"], 3, STEPS, "0"), None, WRITES)
     round_trips = [
@@ -38,7 +38,7 @@ def test_level_one_takes_no_round_trip() -> None:
     assert result.eventual_converged_s is None
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_isolated_leader_accepts_level_one_with_every_protocol_reproducibly(variant: str) -> None:
     config = BenchmarkConfig(VARIANTS[variant], 5, PROFILES["lossy"], "0")

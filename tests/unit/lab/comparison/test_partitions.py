@@ -30,9 +30,9 @@ from quorate.lab.comparison.partitions import (
 )
 from quorate.lab.comparison.profiles import PROFILES, VARIANTS, ProtocolVariant
 from quorate.lab.comparison.testbed import BenchmarkConfig
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.integration
 
 BY_NAME = {partition.name: partition for partition in PARTITIONS}
 
@@ -58,7 +58,7 @@ def serves_only_local_reads(side: SideResult, *, stale: bool) -> bool:
     ("variant", "name"),
     [
         *(("raft", "leader in a minority"), ("paxos", "leader cannot send")),
-        *thorough(("paxos", "leader cut off"), ("zab", "leader cut off"), ("zab", "leader cannot receive")),
+        *integration(("paxos", "leader cut off"), ("zab", "leader cut off"), ("zab", "leader cannot receive")),
     ],
 )
 def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, name: str) -> None:
@@ -71,7 +71,7 @@ def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, 
     ("variant", "name"),
     [
         ("raft", "two halves"),
-        *thorough(("paxos", "two halves"), ("zab", "two halves"), ("raft", "every node isolated")),
+        *integration(("paxos", "two halves"), ("zab", "two halves"), ("raft", "every node isolated")),
     ],
 )
 def test_writes_fail_on_all_sides_if_none_has_a_majority(variant: str, name: str) -> None:
@@ -83,7 +83,7 @@ def test_writes_fail_on_all_sides_if_none_has_a_majority(variant: str, name: str
     ("variant", "name"),
     [
         ("zab", "star around a follower"),
-        *thorough(
+        *integration(
             *((name, "star around a follower") for name in ("raft", "paxos")), ("raft", "star around the leader")
         ),
     ],

@@ -31,7 +31,7 @@ from quorate.lab.textbook.availability import (
 )
 from tests.support.consensus.trace_script import ScriptRunner
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.integration
 
 MODELS: dict[str, type[DirectLinkModel] | type[RelayModel]] = {"direct": DirectLinkModel, "relayed": RelayModel}
 

@@ -272,7 +272,7 @@ def test_deferred_responses_are_discarded_on_cancel() -> None:
 # --- clients that send too much --------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_pending_request_bytes_are_bounded_per_connection() -> None:
     harness = SimulatedServer()
 

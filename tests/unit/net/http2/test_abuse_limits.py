@@ -184,7 +184,7 @@ def test_repeated_references_to_long_field_end_the_connection() -> None:
     assert flood(peer, reference_long_field, 1_000) < 15
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_long_literal_headers_are_allowed() -> None:
     peer = ManualPeer(limits=LIMITS)
     encoder = Encoder()

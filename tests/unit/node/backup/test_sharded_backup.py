@@ -152,7 +152,7 @@ def test_cut_is_consistent_although_one_leader_pins_late(tmp_path: Path) -> None
     assert sum(counts) >= acknowledged and is_consistent(counts), counts
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_expired_freeze_fails_the_backup_and_writes_resume(tmp_path: Path) -> None:
     cluster = ShardedCluster()
     cluster.start_client()
@@ -163,7 +163,7 @@ def test_expired_freeze_fails_the_backup_and_writes_resume(tmp_path: Path) -> No
     cluster.wait_until(lambda: cluster.increments > increments + len(SHARDS))
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_cut_is_retried_after_a_leader_dies_and_fails_without_a_quorum(tmp_path: Path) -> None:
     cluster = ShardedCluster()
     cluster.start_client()
@@ -188,7 +188,7 @@ def test_cut_is_retried_after_a_leader_dies_and_fails_without_a_quorum(tmp_path:
     assert problem is not None and "shard " in problem, problem
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: Path) -> None:
     cluster, path = ShardedCluster(), tmp_path / "backup"
     for count, cell in enumerate(cluster.cells, 1):
@@ -221,8 +221,8 @@ def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: 
     assert [json.loads(cluster.add(3, cell, 0).value) for cell in cluster.cells] == [1, 2, 3]
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 8))])
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(2, 8))])
 def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_total(seed: int, tmp_path: Path) -> None:
     cluster, path = ShardedCluster(seed=seed), tmp_path / "backup"
     for cell in cluster.cells:

@@ -13,12 +13,12 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, NoNode
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, retry
 from tests.support.node.zookeeper_clients import make_client
 
 
-@pytest.fixture(params=[1, *thorough(2, 3)])
+@pytest.fixture(params=[1, *integration(2, 3)])
 def cluster(request: pytest.FixtureRequest) -> Iterator[ZooKeeperCluster]:
     cluster = ZooKeeperCluster(3, seed=request.param)
     cluster.start_all()
@@ -112,7 +112,7 @@ def test_session_and_its_ephemeral_znodes_survive_failover(cluster: ZooKeeperClu
     cluster.run(check_expired())
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_lagging_node_catches_up_from_a_snapshot(cluster: ZooKeeperCluster) -> None:
     lagging = next(node for node in cluster.nodes if node != cluster.leader())
     cluster.lose_power(lagging)

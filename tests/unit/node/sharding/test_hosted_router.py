@@ -120,7 +120,7 @@ def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
     assert cluster.leader(CLUSTER_GROUP) is None
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(10))
 def test_crashes_while_shards_are_created_and_dropped_leave_no_replica_in_the_wrong_shard(seed: int) -> None:
     cluster, random = ShardedCluster(seed), Random(seed)

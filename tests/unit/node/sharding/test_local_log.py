@@ -126,7 +126,7 @@ def test_members_that_joined_after_the_snapshot_are_replicas_and_peers_without_a
     assert cluster.nodes[0].members.members.keys() == {0, 1, 2}
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 10))])
 def test_power_loss_keeps_a_prefix_with_every_acknowledged_record(seed: int) -> None:
     cluster, random = LocalLogCluster(seed), Random(seed)
 

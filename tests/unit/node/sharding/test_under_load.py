@@ -17,7 +17,7 @@ from tests.support.objects_cluster import sharded_cluster
 KEYS = [f"account{number}" for number in range(12)]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(2))
 def test_transfers_continue_while_replicas_move_and_a_zone_is_lost(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     zones = "aabbcc"

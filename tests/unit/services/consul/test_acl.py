@@ -56,7 +56,7 @@ def test_invalid_rules_are_refused(document: object) -> None:
         rules_from_json(document)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_hcl_rules_are_parsed() -> None:
     source = '# a\nacl = "read"\nkey "a\\"b" {\n policy = "READ" // b\n}\nkey_prefix ""\n{ policy = "deny" } # c'
     expected = Rule("acl", "", True, "read"), Rule("key", 'a"b', False, "read"), Rule("key", "", True, "deny")

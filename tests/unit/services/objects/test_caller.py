@@ -49,7 +49,7 @@ async def sign(t: quorate.Transaction) -> str | None:
     return t.caller
 
 
-@pytest.fixture(params=["one shard", pytest.param("sharded", marks=pytest.mark.thorough)])
+@pytest.fixture(params=["one shard", pytest.param("sharded", marks=pytest.mark.integration)])
 def cluster(request: pytest.FixtureRequest) -> Cluster:
     if request.param == "sharded":
         return sharded_cluster(4, 2, served=(Book, Wall, sign))

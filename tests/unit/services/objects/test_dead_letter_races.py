@@ -75,7 +75,7 @@ def test_late_failure_on_a_former_leader_does_not_undo_a_retry() -> None:
     assert (len(cluster.requests), list_tasks(cluster)) == (3, [])
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_late_failure_does_not_revive_a_cancelled_task() -> None:
     cluster = SlowReceiver(WEBHOOK, responses=((1, 401),))
     assert change(cluster, "cancel", list_tasks(cluster)[0]) is None
@@ -83,7 +83,7 @@ def test_late_failure_does_not_revive_a_cancelled_task() -> None:
     assert list_tasks(cluster) == []
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_call_that_is_cancelled_while_it_runs_has_no_effect() -> None:
     cluster = SlowReceiver(TaskSpec(0, "/cell/apples/add", b'{"n": 1, "takes_s": 0.8}'))
     assert change(cluster, "cancel", list_tasks(cluster)[0]) is None
@@ -91,7 +91,7 @@ def test_call_that_is_cancelled_while_it_runs_has_no_effect() -> None:
     assert cluster.count() == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_cancel_whose_response_is_lost_does_not_claim_that_the_task_ran(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SlowReceiver(WEBHOOK, responses=((0, 401),))
     send = cluster.frontend(0).client.request
@@ -107,7 +107,7 @@ def test_cancel_whose_response_is_lost_does_not_claim_that_the_task_ran(monkeypa
     assert problem is not None and problem.code == "unknown"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_cancelled_timer_stays_cancelled_after_a_restart() -> None:
     """https://github.com/celery/celery/issues/4300 and https://github.com/dapr/dapr/issues/2705"""
     cluster = SlowReceiver()
@@ -122,7 +122,7 @@ def test_cancelled_timer_stays_cancelled_after_a_restart() -> None:
     assert cluster.count() == 10
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_retrying_all_dead_letters_ends_although_they_fail_again() -> None:
     """https://github.com/sidekiq/sidekiq/issues/6481"""
     cluster, after, retried = SlowReceiver(*[WEBHOOK] * 5, responses=((0, 401),) * 10), "", []
@@ -134,7 +134,7 @@ def test_retrying_all_dead_letters_ends_although_they_fail_again() -> None:
     assert len(cluster.requests) == 10
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_repeated_retries_send_one_request() -> None:
     """https://github.com/sidekiq/sidekiq/issues/3436"""
     cluster = SlowReceiver(WEBHOOK, responses=((0, 401), (2, 200)))
@@ -146,7 +146,7 @@ def test_repeated_retries_send_one_request() -> None:
     assert (len(cluster.requests), list_tasks(cluster)) == (2, [])
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_retried_dead_letter_gets_all_its_attempts_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """https://github.com/taskforcesh/bullmq/issues/2152"""
     monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 1)
@@ -157,7 +157,7 @@ def test_retried_dead_letter_gets_all_its_attempts_again(monkeypatch: pytest.Mon
     assert [(task.state, task.attempts) for task in list_tasks(cluster)] == [("pending", 1)]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_task_that_ends_its_worker_is_kept_with_its_error() -> None:
     """https://github.com/dapr/dapr/issues/8194"""
     cluster = SlowReceiver(TaskSpec(0, "/cell/apples/hang", b"{}"))

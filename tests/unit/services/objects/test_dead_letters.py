@@ -157,7 +157,7 @@ def test_dead_letters_move_with_their_slots_and_take_effect_once(monkeypatch: py
     assert cluster.add(0, APPLES, 0).value == b"89"
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_marker_of_a_dead_letter_lets_its_shard_sleep_and_still_guards_the_retry() -> None:
     cluster = ThreeShards()
     marked, marker = place_tasks([Task(cluster.call_to(1, n=-1, name=cluster.keys[0]))], None)

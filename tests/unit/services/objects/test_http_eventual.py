@@ -321,7 +321,7 @@ def test_client_reports_a_lost_session_once(healthy: Site) -> None:
     assert "~" in healthy.requests[-1][1].headers["quorate-token"]
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_client_learns_where_the_replicas_are() -> None:
     site = Site(node_count=4)
     site.cluster.reshard(4, 3)

@@ -250,7 +250,7 @@ def test_stopped_node_does_not_hide_the_outage_that_another_node_reported(monkey
         hotel.get(Room, "a")
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("is_lost_first", [False, True])
 def test_unknown_outcome_does_not_claim_that_nothing_was_executed(
     is_lost_first: bool, monkeypatch: pytest.MonkeyPatch
@@ -290,7 +290,7 @@ def test_error_names_the_unresponsive_node() -> None:
     [
         ConnectionResetError(),
         ClientResponse(502, {}, b"<html>Bad Gateway</html>"),
-        pytest.param(ClientResponse(503, {}, b"upstream reset"), marks=pytest.mark.thorough),
+        pytest.param(ClientResponse(503, {}, b"upstream reset"), marks=pytest.mark.integration),
     ],
 )
 def test_request_that_was_not_executed_does_not_count_as_an_attempt(

@@ -717,7 +717,7 @@ def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
     on_uvloop(work)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_two_thousand_idle_connections_do_not_disturb_a_busy_one() -> None:
     async def work() -> None:
         async with Cluster() as cluster:

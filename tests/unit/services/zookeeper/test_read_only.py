@@ -12,7 +12,7 @@ from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from quorate.services.api import RejectReason
 from quorate.services.membership.commands import Add
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of, send_command
@@ -210,7 +210,7 @@ def test_open_connections_close_when_the_mode_starts_and_keep_their_sessions() -
 
 # --- complete nodes ---------------------------------------------------------------------------------------
 
-each_protocol = pytest.mark.parametrize("protocol", ["zab", *thorough("raft", "paxos")])
+each_protocol = pytest.mark.parametrize("protocol", ["zab", *integration("raft", "paxos")])
 
 
 async def create_znodes(*paths: bytes) -> None:

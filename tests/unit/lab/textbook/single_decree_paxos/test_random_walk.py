@@ -8,7 +8,7 @@ from tests.support.single_decree_paxos.environment import Roles, Violation
 from tests.support.single_decree_paxos.mutants import MUTANTS
 from tests.support.single_decree_paxos.random_walk import walk
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.integration
 
 SEEDS = 600
 MAX_MUTANT_SEEDS = 1500

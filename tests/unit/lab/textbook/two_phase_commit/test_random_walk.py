@@ -13,7 +13,7 @@ from tests.mutation.mutant import Mutant
 from tests.support.paths import ROOT
 from tests.support.two_phase_commit.shop import FAULT_PROFILES, FaultProfile, run
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.integration
 
 SEEDS = 200
 

@@ -34,7 +34,7 @@ from quorate.services.etcd.store.snapshot import SnapshotWriter
 from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from tests.support.etcd.store_helpers import RESPONSE_TYPES, apply_all, decode_result, encode_command
 from tests.support.etcd.store_model import ModelError, StoreModel
-from tests.support.marks import thorough
+from tests.support.marks import integration
 
 keys = st.sampled_from([b"a", b"aa", b"ab", b"b", b"c", b"\0", b"\xff"])
 range_ends = st.sampled_from([b"", b"", b"\0", b"aa", b"b", b"c", b"\xff", b"a"])
@@ -354,7 +354,7 @@ class StoreMachine(RuleBasedStateMachine):
 
 @pytest.mark.timeout(900)  # After a failure, Hypothesis shrinks the example for up to 300 s.
 @pytest.mark.hypothesis  # Hypothesis adds this mark only to tests that use `given`.
-@pytest.mark.parametrize("chunk", [4, *thorough(1024)])
+@pytest.mark.parametrize("chunk", [4, *integration(1024)])
 def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:
     """One run uses a small chunk size, so that a few keys and versions span many chunks."""
     monkeypatch.setattr(revision_log, "_MAX_CHUNK_SIZE", chunk)

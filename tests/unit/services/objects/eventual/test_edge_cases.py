@@ -61,7 +61,7 @@ def keep_writing(cluster: EventualCluster, node: int, interval_s: float) -> None
     cluster.run(node, start())
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_update_of_a_dead_writer_spreads_under_steady_load() -> None:
     cluster = EventualCluster()
     for source, target in (1, 2), (2, 1):
@@ -78,7 +78,7 @@ def test_update_of_a_dead_writer_spreads_under_steady_load() -> None:
     cluster.wait_until(lambda: cluster.table(2).exists(b"cart\0ann"), timeout_s=40)
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 def test_tallies_of_a_dead_writer_are_not_examined_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = EventualCluster()
     cluster.nodes.kill(2)

@@ -203,7 +203,7 @@ async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> 
     return seen, {body["step"]["id"] for body in bodies}
 
 
-@pytest.mark.parametrize("seed", [0, *[pytest.param(n, marks=pytest.mark.thorough) for n in range(1, 20)]])
+@pytest.mark.parametrize("seed", [0, *[pytest.param(n, marks=pytest.mark.integration) for n in range(1, 20)]])
 def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
     group = cluster.nodes.group(cluster.leader)

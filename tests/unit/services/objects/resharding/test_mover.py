@@ -62,7 +62,7 @@ def test_new_owner_does_not_repeat_a_request_whose_response_was_lost(is_opaque: 
 
 
 @pytest.mark.usefixtures("small_batches")
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 4))])
 def test_growing_and_shrinking_under_load_with_failing_leaders(seed: int) -> None:
     cluster = new_cluster(4, seed=seed)
     router, expected, is_running = cluster.frontend(0), dict.fromkeys(CELLS, 100), True
@@ -153,7 +153,7 @@ def test_slots_stay_available_while_they_would_exceed_the_quota_of_the_target() 
     cluster.wait_until(lambda: cluster.is_resharded(1))
 
 
-@pytest.mark.thorough
+@pytest.mark.integration
 @pytest.mark.parametrize("obstacle", [MoveObstacle.NO_LEADER, MoveObstacle.DISK_FULL])
 def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstacle) -> None:
     cluster = sharded_cluster(3, 2, 1)

@@ -250,7 +250,7 @@ def slots_with_rows(store: ObjectsStore) -> set[int]:
     }
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.thorough) for n in range(1, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.integration) for n in range(1, 12))])
 def test_interrupted_moves_match_one_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "PART_BYTES", 3_000)
     monkeypatch.setattr(slot_index, "BATCH_BYTES", 15_000)

@@ -9,7 +9,7 @@ import pytest
 from quorate.consensus.api.replica import Role
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.ownership import SlotState
-from tests.support.marks import thorough
+from tests.support.marks import integration
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
 
 CELLS = [ObjectName("cell", f"{number:02}") for number in range(8)]
@@ -33,7 +33,7 @@ def assert_serves_all_cells(cluster: Cluster, node: int) -> None:
     assert [cluster.add(node, cell, 1).value for cell in CELLS] == [b"2"] * len(CELLS)
 
 
-@pytest.mark.parametrize(("before", "after"), [*thorough((1, 2), (2, 3)), (3, 1)])
+@pytest.mark.parametrize(("before", "after"), [*integration((1, 2), (2, 3)), (3, 1)])
 def test_node_that_missed_a_reshard_learns_the_map_from_its_peers(
     before: int, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ from quorate.services.objects.transactions.resolution import Resolver
 from tests.unit.services.objects.transactions.bank import Bank, Gate
 
 
-@pytest.mark.parametrize("do_exist", [pytest.param(True, marks=pytest.mark.thorough), False])
+@pytest.mark.parametrize("do_exist", [pytest.param(True, marks=pytest.mark.integration), False])
 def test_many_clients_transfer_between_few_accounts(do_exist: bool) -> None:
     bank, rng = Bank(), random.Random(0)
     keys = [bank.account(number % 3, 0) if do_exist else bank.key(number % 3) for number in range(10)]

@@ -26,7 +26,7 @@ def test_named_task_is_replaced_and_cancelled_from_any_primary_and_by_deleting_i
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["task", "object"])
 @pytest.mark.parametrize(
-    "shards", [(1,), pytest.param((1, 2), marks=pytest.mark.thorough)], ids=["call", "transaction"]
+    "shards", [(1,), pytest.param((1, 2), marks=pytest.mark.integration)], ids=["call", "transaction"]
 )
 def test_task_takes_effect_once_whenever_a_shard_crashes(shards: tuple[int, ...], victim: int) -> None:
     bank = Bank()
