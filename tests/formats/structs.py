@@ -786,7 +786,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         session_count=5,
         container_count=6,
         ttl_count=7,
-        has_active_quotas=True,
     ),
     zookeeper_snapshot.SessionsChunk(
         sessions=[zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5)]

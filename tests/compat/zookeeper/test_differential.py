@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import pytest
 from kazoo.security import make_digest_acl_credential
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
@@ -364,7 +363,6 @@ def test_responses_match_real_zookeeper(zookeeper: str, seeds: range) -> None:
         requests = RequestGenerator(seed).sequence()
         expected = await collect_responses(zookeeper, requests)
         async with Cluster() as cluster:
-            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
             cluster.nodes[1].frontend.context.auth_policy = policy
             actual = await collect_responses(cluster.endpoints[0], requests)
         for number, request in enumerate(requests):

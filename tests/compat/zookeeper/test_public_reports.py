@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 from kazoo.security import make_digest_acl_credential
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
@@ -49,7 +48,6 @@ def endpoint(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
             yield reference
     else:
         with ClusterThread() as thread:
-            thread.cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
             yield thread.hosts
 
 

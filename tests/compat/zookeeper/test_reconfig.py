@@ -61,7 +61,7 @@ def test_observer_that_never_starts_is_added_and_removed(make_cluster: MakeClust
     before = anonymous.get(CONFIG, watch=lambda event: changed.set())[0]
     assert lines_of(before) == [line_of(node)]
     joining = "server.100=0.0.0.0:1:2:observer;0.0.0.0:3"
-    client.set_acls(CONFIG, OPEN_ACL_UNSAFE)  # Any client could do this before format 6, so it must grant nothing.
+    client.set_acls(CONFIG, OPEN_ACL_UNSAFE)  # This ACL must not grant the permission to reconfigure.
     for session, arguments, error in [
         (anonymous, (joining, None, None), NoAuthError),
         (anonymous, (joining, None, None, version_of(before) + 1), BadVersionError),

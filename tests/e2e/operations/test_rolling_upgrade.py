@@ -41,8 +41,8 @@ CHANGES = {
     },
     "services/zookeeper/store/snapshot.py": {
         "zxid: int, time_ms: int) -> None:": "zxid: int, time_ms: int, is_next: bool) -> None:",
-        "layout_version(tree),": "4 if is_next else layout_version(tree),",
-        "READABLE_VERSIONS: Final = (1, 2, 3)": "READABLE_VERSIONS: Final = (1, 2, 3, 4)",
+        "  FORMAT_VERSION,\n": "  FORMAT_VERSION + is_next,\n",
+        "_Chunk, FORMAT_VERSION)": "_Chunk, FORMAT_VERSION, FORMAT_VERSION + 1)",
     },
 }
 """For each file, maps text in the current source to its replacement in the next release."""

@@ -32,12 +32,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "writes_keep_first_identities",
-        "A permitted write succeeds: credentials that are added after a connection's first write are ignored",
-        (
-            Change(
-                _CONNECTION, "if self.prefix_identities is not self.identities and", "if not self.prefix_identities and"
-            ),
-        ),
+        "A permitted write succeeds: credentials that are added after the handshake do not reach the writes",
+        (Change(_CONNECTION, "self.command_prefix = write_prefix(self.session, self.epoch, self.identities)", "pass"),),
     ),
     Mutant(
         "only_first_identity_matches",

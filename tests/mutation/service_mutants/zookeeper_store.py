@@ -182,13 +182,13 @@ MUTANTS: Final = (
             ),
             Change(
                 _STORE,
-                "Handler = Callable[[bytes, int, Identities | None, int, int], Result]\n",
+                "Handler = Callable[[bytes, int, Identities, int, int], Result]\n",
                 """
 def _is_gone(session: Session | None, op: int) -> bool:
     return session is None and op not in (Op.CREATE, Op.CREATE2)
 
 
-Handler = Callable[[bytes, int, Identities | None, int, int], Result]
+Handler = Callable[[bytes, int, Identities, int, int], Result]
 """,
             ),
         ),

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.protocol import STAT, Check, Create, CreateTTL, Delete, SetACL, SetData, Stat
 from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import Result
 
@@ -37,8 +35,7 @@ class Writer:
         return apply_all(self.store, [command], self.store.time_ms + 1)[0]
 
     def write(self, op: int, body: bytes) -> Result:
-        identities = NO_IDENTITIES if self.store.cluster_format >= ZOOKEEPER_ACL_FORMAT else None
-        return self.apply(commands.write(self.session_id, self.epoch, op, body, identities))
+        return self.apply(commands.write(self.session_id, self.epoch, op, body))
 
     def create(self, path: bytes, data: bytes | None = b"", flags: int = 0) -> Result:
         return self.write(1, Create(path, data, flags=flags).encode())

@@ -13,7 +13,6 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient, ZooKeeperTransaction
 from quorate.client.zookeeper.errors import NoNode, ZooKeeperError
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import Request, text_response
@@ -319,7 +318,6 @@ def test_zookeeper_log_names_the_claimed_user_and_always_has_denials(credentials
 
     async def scenario() -> None:
         async with Cluster(audit=sink) as cluster:
-            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(-4, Op.AUTH, AuthPacket(b"digest", credentials).encode())
             await raw.call(1, Op.CREATE, Create(b"/a", b"", (AclEntry(31, b"ip", b"10.0.0.1"),)).encode())
@@ -337,7 +335,6 @@ def test_zookeeper_log_has_the_denied_operations_of_a_multi_read() -> None:
 
     async def scenario() -> None:
         async with Cluster(audit=sink) as cluster:
-            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, Create(b"/a", b"", (AclEntry(31, b"ip", b"10.0.0.1"),)).encode())
             header = MULTI_HEADER.pack(Op.GET_DATA, False, -1)

@@ -236,11 +236,6 @@ class ZooKeeperFrontend:
                     "a result arrived before the result of an earlier write on the same connection"
                 )
                 continue
-            if error and error == ErrorCode.CONNECTION_LOSS:
-                # The write was built before format 6 and was denied. The store has fenced off this connection.
-                self._writes.discard_writes({connection: None})
-                self.connections.abort([connection], "ACL enforcement began while a write was in flight")
-                continue
             in_flight.popleft()
             if waiter.audited is not None:
                 connection.audit_write(waiter, error, body)
@@ -309,7 +304,7 @@ class ZooKeeperFrontend:
                 self.sessions.session_ended(commands.read_session_event(path))
             else:
                 watchers = self.watches.fire(event_type, path)
-                if watchers and acl != OPEN_ACL and self.context.enforces_acls():
+                if watchers and acl != OPEN_ACL:
                     # As in ZooKeeper, a one-time watch is used up even if its event is withheld.
                     watchers = [watcher for watcher in watchers if watcher.identities.allows(acl, Permission.READ)]
                 if watchers:

@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.protocol import ConnectRequest
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server.connection import Connection
@@ -72,9 +71,8 @@ class ReadOnlyMode:
                 self._start()
 
     def _can_serve_store(self) -> bool:
-        """Return False if a restart may have left the store empty, or in a format that does not enforce ACLs."""
-        store = self._context.store
-        return store.zxid > 0 and store.cluster_format >= ZOOKEEPER_ACL_FORMAT
+        """Return False if a restart may have left the store empty."""
+        return self._context.store.zxid > 0
 
     def _start(self) -> None:
         LOG.warning("no leader for %d ms; serving possibly stale data to read-only clients", self._delay_ms)

@@ -120,7 +120,7 @@ def test_unknown_operation_returns_unimplemented_in_order_and_keeps_connection()
             raw = await RawClient.open(cluster.endpoints[0])
             raw.send_create(1, b"/a")
             raw.send(2, 999, b"whatever")
-            raw.send(3, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(b"/"))
+            raw.send(3, Op.DELETE_CONTAINER, pack_buffer(b"/"))
             raw.send(4, Op.CHECK, pack_buffer(b"/a") + struct.pack(">i", -1))
             raw.send_get(5, b"/a")
             replies = [await raw.reply() for _ in range(5)]

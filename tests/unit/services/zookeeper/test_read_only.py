@@ -7,7 +7,6 @@ import struct
 
 import pytest
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from quorate.services.api import RejectReason
@@ -22,7 +21,6 @@ NEW_SESSION = ConnectRequest(0, 4_000, 0, bytes(16), read_only=True)
 
 async def lose_quorum(cluster: Cluster, seconds: float = 4) -> RawClient:
     """Create the ephemeral znode `/lock`, disconnect its owner and remove the leader. Return the owner."""
-    cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
     owner = await RawClient.open(cluster.endpoints[0])
     await owner.call(1, Op.CREATE, Create(b"/lock", b"held", flags=1).encode())
     owner.close()
@@ -132,13 +130,11 @@ def test_short_elections_do_not_start_the_mode() -> None:
     on_simulated_loop(work)
 
 
-@pytest.mark.parametrize("state", [{"zxid": 0}, {"cluster_format": ZOOKEEPER_ACL_FORMAT - 1}])
-def test_store_that_is_empty_or_does_not_enforce_acls_is_not_served(state: dict[str, int]) -> None:
+def test_empty_store_is_not_served() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             await lose_quorum(cluster, 0)
-            for name, value in state.items():
-                setattr(cluster.nodes[1].store, name, value)
+            cluster.nodes[1].store.zxid = 0
             await asyncio.sleep(4)
             assert await is_refused(cluster, NEW_SESSION)
 

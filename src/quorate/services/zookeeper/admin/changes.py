@@ -29,7 +29,6 @@ from quorate.services.zookeeper.store.znode import is_valid_path
 TIMEOUT_S: Final = 10.0
 SESSION_TIMEOUT_MS: Final = 10_000
 _NO_PARENT: Final = "the parent znode does not exist; create it first"
-_NOT_UPGRADED: Final = "znodes can be edited once every node has been upgraded (docs/operations/upgrade.md)"
 _IN_DOUBT: Final = (ErrorCode.CONNECTION_LOSS, ErrorCode.OPERATION_TIMEOUT, ErrorCode.REQUEST_TIMEOUT)
 
 _Write: TypeAlias = tuple[int, bytes]
@@ -107,7 +106,7 @@ async def create(
 
 async def update(create_connection: Callable[[], Connection], path: bytes, value: bytes, mzxid: int) -> str | None:
     """Replace the data of a znode that was last changed at `mzxid`. Return `None` on success, otherwise the reason."""
-    reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED, ErrorCode.UNIMPLEMENTED: _NOT_UPGRADED}
+    reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED}
     return await _execute(create_connection, lambda: (EDIT_ZNODE, pack_edit(path, value, mzxid)), reasons)
 
 

@@ -77,8 +77,7 @@ def build_store(state: ReplayedState) -> ZooKeeperStore:
         loader.load_chunk(header, chunk)
     loader.install(header)
     # ZooKeeper does not log changes of a quota's usage, so it has to be counted.
-    for _ in store.tree.quotas.activate():
-        pass
+    store.tree.quotas.recount_all()
     return store
 
 

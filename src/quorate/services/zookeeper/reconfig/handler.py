@@ -6,8 +6,8 @@ connection is closed and the client sees ConnectionLoss.
 The checks run in the order of `PrepRequestProcessor` in ZooKeeper 3.8, where the permission comes last. The checks
 before it have no side effects and connect to no address from the request.
 
-Unlike in ZooKeeper, the ACL of `/zookeeper/config` cannot grant the permission. Any client could change that ACL before
-format 6, so only a superuser, whom the node's own configuration names, may change the members.
+Unlike in ZooKeeper, the ACL of `/zookeeper/config` cannot grant the permission. Only a superuser, whom the node's own
+configuration names, may change the members.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import ReconfigRequest
@@ -91,7 +90,7 @@ class ReconfigHandler:
         cluster, publisher, group = self._context.config.cluster, self._publisher, self._context.group
         if not self._is_enabled:
             raise RequestError(ErrorCode.RECONFIG_DISABLED)
-        if cluster is None or publisher is None or group.format() < ZOOKEEPER_ACL_FORMAT:
+        if cluster is None or publisher is None:
             raise RequestError(ErrorCode.UNIMPLEMENTED)
         membership = await self._settled_membership(cluster)
         if request.from_version not in (-1, membership.version):

@@ -15,7 +15,6 @@ import ipaddress
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import ClusterAdmin, Group, Membership
 from quorate.services.zookeeper.reconfig.servers import Server, format_config, parse_config
 from quorate.services.zookeeper.store import commands
@@ -60,7 +59,7 @@ class ConfigPublisher:
             return
         self._next_check_ms = now_ms + CHECK_INTERVAL_MS
         leadership = self._group.leadership
-        if leadership.leader != self._group.node_id or self._group.format() < ZOOKEEPER_ACL_FORMAT:
+        if leadership.leader != self._group.node_id:
             return
         membership, znode = self._cluster.membership(), self._store.tree.get(CONFIG_PATH)
         assert znode is not None

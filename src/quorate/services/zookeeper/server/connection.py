@@ -25,7 +25,6 @@ from functools import partial
 from struct import Struct
 from typing import Final, Protocol, cast
 
-from quorate.common.runtime.format_version import ZNODE_EDIT_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.common.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.net.server.error_reporting import report_contained_error
@@ -54,7 +53,7 @@ from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.store.commands import EDIT_ZNODE, read_operation, write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities, Permission
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 
 FRAME_HEADER: Final = Struct(">iii")
@@ -74,12 +73,10 @@ LARGE_REPLY_BYTES: Final = 16 << 10
 """Replies of at least this size are passed to the transport separately, to avoid copying them."""
 REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
-QUORUM_OPS: Final = frozenset((*WRITE_OPS, Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CREATE_TTL, Op.DELETE_CONTAINER))
+QUORUM_OPS: Final = frozenset((*WRITE_OPS, Op.SYNC, Op.CHECK, Op.RECONFIG, Op.DELETE_CONTAINER))
 """The operations that a local session of read-only mode cannot pass on to the group."""
 ACL_BUDGET_BYTES: Final = 16 << 10
 """After checking this many bytes of long ACLs, parsing pauses too, because an ACL that is not cached must be parsed."""
-_NEWER_WRITE_OPS: Final = frozenset((int(Op.CREATE_TTL), EDIT_ZNODE))
-"""Writes that older cluster formats lack."""
 
 
 class ConnectionState(enum.Enum):
@@ -188,7 +185,6 @@ class Connection(asyncio.Protocol):
         "pause_reasons",
         "peer",
         "pending_pings",
-        "prefix_identities",
         "principal",
         "request_count",
         "request_count_at_reset",
@@ -224,8 +220,6 @@ class Connection(asyncio.Protocol):
         self.timeout_ms = 0
         self.command_prefix = b""
         """The encoded session id, epoch and identities, which start every command of this connection."""
-        self.prefix_identities: Identities | None = None
-        """The identities in `command_prefix`, or `None` before format 6."""
         self.in_flight: deque[PendingWrite] = deque()
         self.backlog = bytearray()
         self.needed_bytes = 0
@@ -472,13 +466,13 @@ class Connection(asyncio.Protocol):
                     append_output(znode.data_buffer)
                     append_output(znode.stat)
                     produced_bytes += reply_bytes
-            elif (op in WRITE_OPS or (op in _NEWER_WRITE_OPS and self._may_submit(op))) and not self.local_session:
+            elif (op in WRITE_OPS or (op == EDIT_ZNODE and self.is_console)) and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
                 write = PendingWrite(self, xid)
-                if self.audit is not None or self.prefix_identities is not self.identities:
-                    self._prepare_write(write, op, data[offset + 12 : end])
+                if self.audit is not None:
+                    write.audited = describe_request(self.audit, op, data[offset + 12 : end])
                 in_flight.append(write)
                 write.command = command = self.command_prefix + data[offset + 8 : end]
                 context.commands.append(command)
@@ -509,20 +503,6 @@ class Connection(asyncio.Protocol):
         context.counters.requests += count
         self.scheduler.schedule(self)
         return offset
-
-    def _prepare_write(self, write: PendingWrite, op: int, record: bytes) -> None:
-        """Describe a write for the audit log, and put the current identities into `command_prefix` from format 6 on."""
-        if self.audit is not None:
-            write.audited = describe_request(self.audit, op, record)
-        if self.prefix_identities is not self.identities and self.context.group.format() >= ZOOKEEPER_ACL_FORMAT:
-            self.prefix_identities = self.identities
-            self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
-
-    def _may_submit(self, op: int) -> bool:
-        """Return whether every node can apply one of `_NEWER_WRITE_OPS`, and this client may request it."""
-        if op == EDIT_ZNODE:
-            return self.is_console and self.context.group.format() >= ZNODE_EDIT_FORMAT
-        return self.context.group.format() >= ZOOKEEPER_ACL_FORMAT
 
     def _ping(self) -> None:
         if self.local_session:
@@ -669,7 +649,7 @@ class Connection(asyncio.Protocol):
             if self.checked_acl_bytes > ACL_BUDGET_BYTES:
                 self.checked_acl_bytes = 0
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
-        return self.identities.allows(acl, permission) or not self.context.enforces_acls()
+        return self.identities.allows(acl, permission)
 
     def _authenticate(self, xid: int, op: int, record: bytes) -> int:
         """Handle an auth packet or a SASL token, and return the size of the reply."""
@@ -686,6 +666,7 @@ class Connection(asyncio.Protocol):
             self._refuse(xid, code, pack_buffer(None) if op == Op.SASL else b"", str(error))
             return 0
         self.identities, self.principal = authenticator.identities, authenticator.principal
+        self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
         return self._reply_without_zxid(xid, ErrorCode.OK, body)
 
     def _refuse(self, xid: int, code: int, body: bytes, reason: str) -> None:
@@ -802,7 +783,7 @@ class Connection(asyncio.Protocol):
         self.session = session
         self.epoch = epoch
         self.timeout_ms = timeout_ms
-        self.command_prefix, self.prefix_identities = write_prefix(session, epoch, None), None
+        self.command_prefix = write_prefix(session, epoch, self.identities)
         self.state = ConnectionState.OPEN
         self._send_connect_response(
             ConnectResponse(timeout_ms, session, password, False if has_read_only_flag else None)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from typing import Final, Generic, TypeVar
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.common.runtime.memory import BUFFERS
 from quorate.net.server.input_scheduler import InputScheduler
@@ -53,10 +52,6 @@ class ServerContext(Generic[C]):
         self.output_budget = config.memory.for_use(BUFFERS)
         self.child_lists = ChildListCache()
         self._log_limiter = LogLimiter()
-
-    def enforces_acls(self) -> bool:
-        """Return whether reads and watch events are subject to ACLs. They are from the same point on as writes."""
-        return self.store.cluster_format >= ZOOKEEPER_ACL_FORMAT
 
     def has_write_capacity(self, in_flight: int) -> bool:
         """Return whether a connection with `in_flight` writes may add another beyond `min_in_flight`."""

@@ -17,7 +17,6 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
@@ -46,11 +45,11 @@ from quorate.services.zookeeper.store.znode import Znode
 WRITE_OPS: Final = frozenset(
     int(op)
     for op in (
-        *(Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.DELETE),
+        *(Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL, Op.DELETE),
         *(Op.SET_DATA, Op.SET_ACL, Op.MULTI, Op.CLOSE_SESSION),
     )
 )
-"""Operations whose records are submitted unchanged as commands. From format 6 on, createTTL is one too."""
+"""Operations whose records are submitted unchanged as commands."""
 
 MAX_MULTI_READ_OPERATIONS: Final = 15_000
 """Limits the operations in a multiRead, which are all looked up in one step. The 1 MiB response that the Java client
@@ -329,7 +328,7 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
         return ()
     frames: list[bytes] = []
     for event_type, path, acl in missed:
-        if connection.identities.allows(acl, Permission.READ) or not connection.context.enforces_acls():
+        if connection.identities.allows(acl, Permission.READ):
             frames.append(encode_event(event_type, path))
         yield 1 + len(acl) // ACL_BYTES_PER_WORK_UNIT
     return (b"".join(frames),)
@@ -385,8 +384,6 @@ def _list_ephemerals(paths: Iterable[bytes], prefix: bytes) -> Steps[ReplyParts]
 def _get_all_children_number(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | Steps[ReplyParts]:
     """Count a znode's descendants. As in ZooKeeper, only the ACL of that znode is checked."""
     store, path = connection.context.store, reader.string("path")
-    if store.cluster_format < ZOOKEEPER_ACL_FORMAT:
-        raise RequestError(ErrorCode.UNIMPLEMENTED)
     _check_store_idle(connection)
     znode = _require_znode(connection, path)
     if path in (b"/", b""):

@@ -4,9 +4,7 @@ A znode stores its ACL as an encoded Jute vector, ready for a getACL reply. Many
 ACLs share one object. The tables in this module are only caches, and clearing them does not change the replicated
 state.
 
-From format 6 on, an `auth` entry is replaced with one entry for each authenticated identity of the client. Before, it
-is stored as given, and the schemes `sasl` and `x509` and null ids are rejected. In this module, `identities` is `None`
-before format 6.
+An `auth` entry is replaced with one entry for each authenticated identity of the client.
 
 Source: PrepRequestProcessor.fixupACL of ZooKeeper 3.8.
 """
@@ -48,36 +46,35 @@ class AclCache:
         self._shared: dict[bytes, bytes] = {}
         """Stored ACLs. They are kept apart, because `read` would change one that has duplicates or `auth` entries."""
 
-    def lookup(self, raw: bytes, identities: Identities | None) -> bytes | None:
+    def lookup(self, raw: bytes, identities: Identities) -> bytes | None:
         """Return the result of `read` for an encoded vector, or `None` if it is not cached."""
         acl = self._requested.get(raw)
-        if acl is None and identities is not None:
+        if acl is None:
             return self._requested.get((raw, identities.encoded))
         return acl
 
-    def read(self, reader: JuteReader, identities: Identities | None) -> bytes | None:
+    def read(self, reader: JuteReader, identities: Identities) -> bytes | None:
         """Read and validate an ACL, and expand its `auth` entries.
 
         Return the interned copy, or `None` for INVALID_ACL. Raise `JuteError` if malformed.
         """
         start = reader.offset
-        read_text = reader.string if identities is None else reader.buffer
         requested = [
-            (reader.int32("perms"), read_text("scheme"), read_text("id")) for _ in range(read_acl_count(reader))
+            (reader.int32("perms"), reader.buffer("scheme"), reader.buffer("id")) for _ in range(read_acl_count(reader))
         ]
         entries: list[AclEntry] = []
         has_auth, expansion_bytes = False, 0
         # As in ZooKeeper, duplicates that result from the expansion are kept.
         for permissions, scheme, name in dict.fromkeys(requested):
-            has_auth |= scheme == b"auth"
-            if scheme == b"auth" and identities is not None:
+            if scheme == b"auth":
+                has_auth = True
                 expansion_bytes += sum([12 + len(pair[0]) + len(pair[1]) for pair in identities.authenticated])
                 if not identities.authenticated or expansion_bytes > MAX_EXPANSION_BYTES:
                     return None
                 entries += [AclEntry(permissions, *pair) for pair in identities.authenticated]
             elif name is None and scheme in _SCHEMES_WITH_ID:
                 raise JuteError("id: expected a string, found null")
-            elif scheme is None or name is None or not _is_valid(scheme, name, identities is not None):
+            elif scheme is None or name is None or not _is_valid(scheme, name):
                 return None
             else:
                 entries.append(AclEntry(permissions, scheme, name))
@@ -89,7 +86,7 @@ class AclCache:
         raw = reader.data[start : reader.offset]
         if not has_auth:
             self._remember(raw, len(raw), acl)
-        elif identities is not None:
+        else:
             self._remember((raw, identities.encoded), len(raw) + len(identities.encoded), acl)
         return acl
 
@@ -108,13 +105,11 @@ class AclCache:
             self._requested[key] = acl
 
 
-def _is_valid(scheme: bytes, name: bytes, is_enforced: bool) -> bool:
+def _is_valid(scheme: bytes, name: bytes) -> bool:
     """Return whether `name` is a valid id in `scheme`."""
     match scheme:
         case b"world":
             return name == b"anyone"
-        case b"auth":
-            return True
         case b"digest":
             # Java's `String.split` drops trailing empty parts, so `user:` has only one part.
             return name.rstrip(b":").count(b":") == 1
@@ -122,6 +117,6 @@ def _is_valid(scheme: bytes, name: bytes, is_enforced: bool) -> bool:
             return parse_network(name) is not None
         case b"sasl" | b"x509":
             pattern = _KERBEROS_NAME if scheme == b"sasl" else _X500_NAME
-            return is_enforced and len(name) <= MAX_IDENTITIES_BYTES and pattern.fullmatch(name) is not None
+            return len(name) <= MAX_IDENTITIES_BYTES and pattern.fullmatch(name) is not None
         case _:
             return False

@@ -4,8 +4,8 @@ A command consists of a header and a body. The header contains the session id, t
 epoch fences off commands that were still in flight when the session moved to another connection. The body of a client's
 write is the request record exactly as the client sent it, so nothing is decoded twice or encoded again.
 
-From format 6 on, a client's write also carries the identities of its connection. The header's operation is then
-`WITH_IDENTITIES`, and the identities and the real operation precede the body. Use `read_operation` to find the body.
+A client's write also carries the identities of its connection. The header's operation is then `WITH_IDENTITIES`, and
+the identities and the real operation precede the body. Use `read_operation` to find the body.
 
 Random values, such as session ids and passwords, are generated before the command is built.
 """
@@ -17,7 +17,7 @@ from typing import Final
 
 from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.net.wire.zookeeper.protocol import Op
-from quorate.services.zookeeper.store.permissions import Identities
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 
 COMMAND_HEADER: Final = Struct(">qqi")
 """session id, session epoch, operation."""
@@ -50,15 +50,14 @@ _SESSION_ID: Final = Struct(">q")
 _SESSION_REPLY: Final = Struct(">iq")
 
 
-def write(session_id: int, epoch: int, op: int, body: bytes, identities: Identities | None = None) -> bytes:
+def write(session_id: int, epoch: int, op: int, body: bytes, identities: Identities = NO_IDENTITIES) -> bytes:
     """Encode a client's write request, such as create or multi. `body` is the request's Jute record."""
     return write_prefix(session_id, epoch, identities) + _INT.pack(op) + body
 
 
-def write_prefix(session_id: int, epoch: int, identities: Identities | None) -> bytes:
-    """Encode the part of a client's write that precedes the operation. `identities` is `None` before format 6."""
-    header = COMMAND_HEADER.pack(session_id, epoch, WITH_IDENTITIES)
-    return header[:-4] if identities is None else header + pack_buffer(identities.encoded)
+def write_prefix(session_id: int, epoch: int, identities: Identities) -> bytes:
+    """Encode the part of a client's write that precedes the operation."""
+    return COMMAND_HEADER.pack(session_id, epoch, WITH_IDENTITIES) + pack_buffer(identities.encoded)
 
 
 def read_operation(command: bytes) -> tuple[int, int]:
@@ -91,7 +90,7 @@ def attach(session_id: int, password: bytes, timeout_ms: int, owner: int) -> byt
 
 def close_session(session_id: int, epoch: int) -> bytes:
     """Encode a client's request to close its session, which deletes all its ephemeral znodes under one zxid."""
-    return COMMAND_HEADER.pack(session_id, epoch, Op.CLOSE_SESSION)
+    return write(session_id, epoch, Op.CLOSE_SESSION, b"")
 
 
 def expire_session(session_id: int, epoch: int) -> bytes:

@@ -28,9 +28,7 @@ class FrequentWrites:
         self.time_ms = 0
         """The time of the batch that is being applied."""
 
-    def set_data(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
-    ) -> Result:
+    def set_data(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
         path_start = offset + 4
         try:
             path_end = path_start + _unpack_int(command, offset)[0]
@@ -47,14 +45,14 @@ class FrequentWrites:
             command[path_start:path_end], command[path_end:data_end], version, zxid, self.time_ms, identities
         )
 
-    def create(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
+    def create(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
         return self._create_znode(command, offset, identities, session_id, zxid, False)
 
-    def create2(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
+    def create2(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
         return self._create_znode(command, offset, identities, session_id, zxid, True)
 
     def _create_znode(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int, with_stat: bool
+        self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int, with_stat: bool
     ) -> Result:
         path_start = offset + 4
         try:
@@ -89,7 +87,7 @@ class FrequentWrites:
             identities,
         )
 
-    def read_acl(self, reader: JuteReader, identities: Identities | None) -> bytes | None:
+    def read_acl(self, reader: JuteReader, identities: Identities) -> bytes | None:
         """Read the ACL of a single write, and count the work if it is long."""
         start = reader.offset
         acl = self._acls.read(reader, identities)

@@ -89,9 +89,7 @@ class OperationRun:
         self.data_buffers: list[bytes] = []
 
 
-def parse_multi(
-    command: bytes, offset: int, acls: AclCache, identities: Identities | None
-) -> Steps[list[OperationRun]]:
+def parse_multi(command: bytes, offset: int, acls: AclCache, identities: Identities) -> Steps[list[OperationRun]]:
     """Parse the multi request at `offset` into runs of similar operations. Raise `JuteError` if it is malformed."""
     runs: list[OperationRun] = []
     run = OperationRun(0, None, 0)
@@ -138,8 +136,7 @@ def parse_multi(
                 runs.append(run)
                 offset += 4
                 if op == _CREATE_TTL:
-                    if identities is not None:
-                        _read_ttl(run, command, offset)
+                    _read_ttl(run, command, offset)
                     offset += 8
                 tail = command[start:offset]
             else:
@@ -202,9 +199,9 @@ def _read_length(command: bytes, offset: int, minimum: int, field: str) -> int:
 
 
 def apply_multi(
-    tree: ZnodeTree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int, identities: Identities | None
-) -> Steps[tuple[int, bytes, list[EventBatch]]]:
-    """Apply all operations, or roll back if one fails. Return its error code or 0, the reply body and the events.
+    tree: ZnodeTree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int, identities: Identities
+) -> Steps[tuple[bytes, list[EventBatch]]]:
+    """Apply all operations, or roll back if one fails. Return the reply body and the events.
 
     The caller must call `tree.stop_undo` afterwards.
     """
@@ -243,7 +240,7 @@ def apply_multi(
                     yield from _roll_back(tree)
                     skipped = sum([len(other_run.paths) for other_run in runs]) - applied - start - 1
                     error_body = _pack_error(0) * (applied + start) + _pack_error(error)
-                    return error, error_body + _pack_error(ErrorCode.RUNTIME_INCONSISTENCY) * skipped + MULTI_END, []
+                    return error_body + _pack_error(ErrorCode.RUNTIME_INCONSISTENCY) * skipped + MULTI_END, []
                 parts += (header, body)
                 single_events += op_events
                 if len(single_events) >= EVENT_BATCH_SIZE // 2:
@@ -261,7 +258,7 @@ def apply_multi(
     events.append((len(single_events), single_events))
     parts.append(MULTI_END)
     yield work
-    return 0, b"".join(parts), events
+    return b"".join(parts), events
 
 
 def _roll_back(tree: ZnodeTree) -> Steps[None]:
@@ -284,7 +281,7 @@ def _apply_bulk(
     session_id: int,
     zxid: int,
     time_ms: int,
-    identities: Identities | None,
+    identities: Identities,
     header: bytes,
     parts: list[bytes],
     events: list[EventBatch],
@@ -317,7 +314,7 @@ def _apply_bulk(
     return len(bodies)
 
 
-def _parent_denies(tree: ZnodeTree, path: bytes, identities: Identities | None, permission: int) -> bool:
+def _parent_denies(tree: ZnodeTree, path: bytes, identities: Identities, permission: int) -> bool:
     """Check the ACL for a bulk operation, which changes only `path` and its siblings."""
     parent = tree.get(path[: path.rfind(b"/")])
     return parent is None or tree.denies(identities, parent, permission)
@@ -330,7 +327,7 @@ def _try_single(
     session_id: int,
     zxid: int,
     time_ms: int,
-    identities: Identities | None,
+    identities: Identities,
 ) -> Result | None:
     """Apply one operation, or return `None` if the usage of a subtree must be counted first."""
     try:
@@ -346,7 +343,7 @@ def _apply_single(
     session_id: int,
     zxid: int,
     time_ms: int,
-    identities: Identities | None,
+    identities: Identities,
 ) -> Result:
     op, path = run.op, run.paths[index]
     if op in _CREATE_OPS and op != _CREATE_TTL:
@@ -360,7 +357,5 @@ def _apply_single(
         return tree.set_data(path, run.data_buffers[index], run.flags_or_version, zxid, time_ms, identities)
     if op == _CHECK:
         return tree.check(path, run.flags_or_version, zxid, identities)
-    if identities is None:  # Before format 6.
-        return error_result(ErrorCode.UNIMPLEMENTED, zxid)
     data_buffer, flags = run.data_buffers[index], run.flags_or_version
     return tree.create_ttl_node(path, data_buffer, run.acl, flags, run.ttl_ms, zxid, time_ms, identities)

@@ -84,7 +84,7 @@ class Identities:
 
     def _permissions_in(self, acl: bytes) -> int:
         grants = _short_acl_grants(acl) if len(acl) <= _MAX_SHORT_ACL_BYTES else _long_acl_grants(acl)
-        granted = grants.anyone | (grants.authenticated if self.authenticated else 0)
+        granted = grants.anyone
         for pair in self.authenticated:
             granted |= grants.by_identity.get(pair, 0)
         for network, host_bits, permissions in grants.networks:
@@ -106,15 +106,13 @@ class Identities:
 class _Grants:
     """The permission bits that one ACL grants, indexed so that a check does not visit every entry."""
 
-    __slots__ = ("anyone", "authenticated", "by_identity", "networks")
+    __slots__ = ("anyone", "by_identity", "networks")
 
     def __init__(self, acl: bytes) -> None:
         reader = JuteReader(acl)
         count = reader.count("acl", 12)
         # As in ZooKeeper, an empty ACL restricts nothing. Clients cannot set one.
         self.anyone: int = 0 if count else Permission.ALL
-        self.authenticated = 0
-        """Granted by literal `auth` entries, which only znodes from before format 6 have."""
         self.by_identity: dict[tuple[bytes, bytes], int] = {}
         self.networks: list[tuple[int, int, int]] = []
         """(address, number of host bits, permissions)"""
@@ -123,8 +121,6 @@ class _Grants:
             scheme, name = reader.buffer("scheme") or b"", reader.buffer("id") or b""
             if scheme == b"world" and name == b"anyone":
                 self.anyone |= permissions
-            elif scheme == b"auth":
-                self.authenticated |= permissions
             elif scheme != b"ip":
                 self.by_identity[scheme, name] = self.by_identity.get((scheme, name), 0) | permissions
             elif (network := parse_network(name)) is not None:

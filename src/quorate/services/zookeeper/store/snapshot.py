@@ -31,10 +31,7 @@ from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, ZnodeTree
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 
-FORMAT_VERSION: Final = 3
-READABLE_VERSIONS: Final = (1, 2, 3)
-"""Version 2 added containers. Version 3, which needs cluster format 6, added TTL nodes and subtree quotas."""
-_VERSION_2_HEADER_ITEMS: Final = 7
+FORMAT_VERSION: Final = 4
 
 _SESSIONS_PER_CHUNK: Final = STEP_ITEMS // 2
 
@@ -53,10 +50,8 @@ class HeaderChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
     time_ms: int
     node_count: int
     session_count: int
-    container_count: int = 0
-    ttl_count: int = 0
-    has_active_quotas: bool = False
-    """Whether the `zookeeper_stats` znodes hold the exact usage. If not, the store counts it in format 6."""
+    container_count: int
+    ttl_count: int
 
 
 class SessionsChunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -107,11 +102,6 @@ class PreimagesChunk(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 _Chunk: TypeAlias = SessionsChunk | ContainersChunk | TtlsChunk | ChildrenChunk | PreimagesChunk
-
-
-def layout_version(tree: ZnodeTree) -> int:
-    """Return the oldest snapshot version that can hold the tree. It is 2 until the store applies format 6."""
-    return FORMAT_VERSION if tree.quotas.is_active or tree.ttls else 2
 
 
 class _ChunkBuilder:
@@ -178,14 +168,13 @@ class SnapshotWriter:
         # The walk only writes children, so it would miss the root.
         tree.save_root_preimage()
         header = HeaderChunk(
-            layout_version(tree),
+            FORMAT_VERSION,
             zxid,
             time_ms,
             tree.node_count,
             len(sessions),
             len(self._containers),
             len(self._ttl_paths),
-            tree.quotas.is_active,
         )
         self._chunks = self._write(header)
         self._is_walking = True
@@ -209,7 +198,7 @@ class SnapshotWriter:
 
     def _write(self, header: HeaderChunk) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        yield encode(header if header.format_version > 2 else msgspec.to_builtins(header)[:_VERSION_2_HEADER_ITEMS])
+        yield encode(header)
         for start in range(0, len(self._sessions), _SESSIONS_PER_CHUNK):
             yield encode(SessionsChunk(self._sessions[start : start + _SESSIONS_PER_CHUNK]))
         for start in range(0, len(self._containers), STEP_ITEMS):
@@ -270,15 +259,14 @@ class LoadedState(msgspec.Struct, frozen=True):
     sessions: dict[int, Session]
     zxid: int
     time_ms: int
-    ttls: dict[bytes, int] = {}
-    has_active_quotas: bool = False
+    ttls: dict[bytes, int]
 
 
 class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
     """Rebuilds the ZooKeeper store's state from snapshot chunks, and passes it to `install` when it is complete."""
 
     def __init__(self, acls: AclCache, install: Callable[[LoadedState], None]) -> None:
-        super().__init__("the ZooKeeper snapshot", HeaderChunk, _Chunk, *READABLE_VERSIONS)
+        super().__init__("the ZooKeeper snapshot", HeaderChunk, _Chunk, FORMAT_VERSION)
         self._acls = acls
         self._install = install
         self._sentinel = _placeholder()
@@ -328,7 +316,6 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
                 zxid=header.zxid,
                 time_ms=header.time_ms,
                 ttls=self._ttls,
-                has_active_quotas=header.has_active_quotas,
             )
         )
 

@@ -8,8 +8,7 @@ A session's *owner* is the node that its client is connected to, and its *epoch*
 attached there. A command with any other epoch has no effect and fails with SESSION_MOVED. Once a client has reattached,
 the requests that it sent over its previous connection can therefore no longer take effect.
 
-From format 6 on, ACLs are checked against the identities in the command. A command that was built before the format
-changed has none, so it may do only what `world:anyone` may do (see `ZooKeeperStore._fence_if_denied`).
+ACLs are checked against the identities in the command.
 
 A multi or the end of a session can change very many znodes, so these commands are applied incrementally, over several
 calls (see `costs`). Until such a command completes, clients read the previous state (`ZnodeTree.read`), and the store's
@@ -25,8 +24,6 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final
 from zlib import crc32
-
-from msgspec.structs import replace
 
 from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import Steps
@@ -56,7 +53,7 @@ from quorate.services.zookeeper.store.frequent_writes import FrequentWrites
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.session import Session
-from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotLoader, SnapshotWriter, layout_version
+from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
 from quorate.services.zookeeper.store.subtree_quotas import UsageUnknown
 from quorate.services.zookeeper.store.tree import EventItem, Result, ZnodeTree, error_result
 from quorate.services.zookeeper.store.znode import Znode
@@ -70,12 +67,12 @@ _CHECKSUM_PART_ZNODES: Final = 500
 _CHECKSUM_PART_BYTES: Final = 1 << 20
 """A checksum part ends once the data and ACLs of its znodes have this size."""
 
-Handler = Callable[[bytes, int, Identities | None, int, int], Result]
-"""(command, offset of its body, identities or `None` before format 6, session id, zxid) -> result.
+Handler = Callable[[bytes, int, Identities, int, int], Result]
+"""(command, offset of its body, identities, session id, zxid) -> result.
 
 The caller has checked that the session exists and has the right epoch.
 """
-IncrementalHandler = Callable[[bytes, int, Identities | None, int, int], Steps[Result]]
+IncrementalHandler = Callable[[bytes, int, Identities, int, int], Steps[Result]]
 
 
 class ZooKeeperStore:
@@ -130,7 +127,7 @@ class ZooKeeperStore:
 
     @property
     def format(self) -> int:
-        return layout_version(self.tree)
+        return FORMAT_VERSION
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         """Apply a batch of commands and return their results. Invalid commands produce error results, never exceptions.
@@ -144,9 +141,6 @@ class ZooKeeperStore:
         handlers = self._handlers
         tree, sessions, callers = self.tree, self.sessions, self._callers
         tree.extra_work = 0
-        is_enforced = self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT
-        if is_enforced and not self.tree.quotas.is_active and self._counting is None:
-            self._counting = self.tree.quotas.activate()
         if self._counting is not None and not self._continue_counting(self._counting):
             return results
         # The bytes before the previous command's body. Pipelined writes repeat them, so they are decoded only once.
@@ -159,15 +153,14 @@ class ZooKeeperStore:
                     session_id, epoch, op = _unpack_header(command)
                     if op == WITH_IDENTITIES:
                         offset = _unpack_size(command, 20)[0] + 28  # The header, the size and the operation.
-                        caller, op = callers.get(command[20:offset]) or self._read_caller(command, offset)
+                        identities, op = callers.get(command[20:offset]) or self._read_caller(command, offset)
                     else:
-                        caller, offset = NO_IDENTITIES, _HEADER_BYTES
+                        identities, offset = NO_IDENTITIES, _HEADER_BYTES
                 except (struct_error, JuteError):
                     results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
                     prefix = None
                     continue
                 prefix = command[:offset]
-                identities = caller if is_enforced else None
                 handler = handlers.get(op)
             if handler is None:
                 result = self._apply_other(command, offset, identities, session_id, epoch, op, zxid)
@@ -193,8 +186,6 @@ class ZooKeeperStore:
                     self._counting = self.tree.quotas.count()
                     self.zxid = zxid - 1
                     break
-                if result[0]:
-                    result = self._fence_if_denied(result[0], offset, session_id, zxid) or result
                 results.append(result)
                 if tree.extra_work:
                     self._charge_extra_work()
@@ -205,19 +196,6 @@ class ZooKeeperStore:
     def _charge_extra_work(self) -> None:
         self._budget -= self.tree.extra_work
         self.tree.extra_work = 0
-
-    def _fence_if_denied(self, error: int, body_offset: int, session_id: int, zxid: int) -> Result | None:
-        """Start a new session epoch if a write may have failed only because it was built before format 6.
-
-        The client may well have the permission, so the result is CONNECTION_LOSS, after which clients retry. The new
-        epoch rejects the connection's later writes, which would otherwise leave a gap in the client's sequence.
-        Return `None` if the write failed for another reason.
-        """
-        lacks_identities = body_offset == _HEADER_BYTES and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT
-        if not lacks_identities or error not in (ErrorCode.NO_AUTH, ErrorCode.INVALID_ACL):
-            return None
-        self.sessions[session_id] = replace(self.sessions[session_id], epoch=zxid)
-        return error_result(ErrorCode.CONNECTION_LOSS, zxid)
 
     def _continue_counting(self, steps: Steps[object]) -> bool:
         """Advance `_counting` within the budget, and return whether it has finished."""
@@ -258,7 +236,7 @@ class ZooKeeperStore:
         self,
         command: bytes,
         offset: int,
-        identities: Identities | None,
+        identities: Identities,
         session_id: int,
         epoch: int,
         op: int,
@@ -301,24 +279,20 @@ class ZooKeeperStore:
     # --- writes -------------------------------------------------------------------------------
 
     def _create_ttl_node(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+        self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int
     ) -> Result:
-        if self.cluster_format < format_version.ZOOKEEPER_ACL_FORMAT:
-            return error_result(ErrorCode.UNIMPLEMENTED, zxid)
         reader = JuteReader(command, offset)
         path, data_buffer = reader.string("path"), pack_buffer(reader.buffer("data"))
         acl = self._frequent.read_acl(reader, identities)
         flags, ttl_ms = reader.int32("flags"), reader.int64("ttl")
         return self.tree.create_ttl_node(path, data_buffer, acl, flags, ttl_ms, zxid, self.time_ms, identities)
 
-    def _delete(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
+    def _delete(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
         reader = JuteReader(command, offset)
         path = reader.string("path")
         return self.tree.delete(path, reader.int32("version"), zxid, identities)
 
-    def _edit(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
-        if self.cluster_format < format_version.ZNODE_EDIT_FORMAT:
-            return error_result(ErrorCode.UNIMPLEMENTED, zxid)
+    def _edit(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
         reader = JuteReader(command, offset)
         path, data_buffer, mzxid = reader.string("path"), pack_buffer(reader.buffer("data")), reader.int64("mzxid")
         znode = self.tree.get(path)
@@ -326,21 +300,15 @@ class ZooKeeperStore:
             return error_result(ErrorCode.BAD_VERSION, zxid)
         return self.tree.set_data(path, data_buffer, -1, zxid, self.time_ms, identities)
 
-    def _set_acl(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
-    ) -> Result:
+    def _set_acl(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
         reader = JuteReader(command, offset)
         path = reader.string("path")
         acl = self._frequent.read_acl(reader, identities)
         return self.tree.set_acl(path, acl, reader.int32("version"), zxid, identities)
 
-    def _multi(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
-    ) -> Steps[Result]:
+    def _multi(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Steps[Result]:
         runs = yield from parse_multi(command, offset, self.acls, identities)
-        error, body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms, identities)
-        if error and (fenced := self._fence_if_denied(error, offset, session_id, zxid)):
-            return fenced
+        body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms, identities)
         return (yield from self._finish_with_events(zxid, body, events))
 
     def _finish_with_events(self, zxid: int, body: bytes, events: list[EventBatch]) -> Steps[Result]:
@@ -376,11 +344,11 @@ class ZooKeeperStore:
                 password = reader.buffer("password")
                 timeout_ms = reader.int32("timeout")
                 return self._attach(session_id, password, timeout_ms, reader.int32("owner"), zxid)
-            if op == PUBLISH_CONFIG and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT:
+            if op == PUBLISH_CONFIG:
                 return write_config(self.tree, reader.int64("mzxid"), reader.string("data"), zxid, self.time_ms)
             if op == Op.DELETE_CONTAINER:
                 return self.tree.delete_container(reader.string("path"), zxid)
-            if op == DELETE_TTL_NODE and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT:
+            if op == DELETE_TTL_NODE:
                 return self.tree.delete_ttl_node(reader.string("path"), reader.int64("mzxid"), zxid)
         except JuteError:
             return error_result(ErrorCode.MARSHALLING_ERROR, zxid)
@@ -405,7 +373,7 @@ class ZooKeeperStore:
         return (0, zxid, pack_session_reply(timeout_ms, zxid), (session_event(SESSION_OPENED, session_id),))
 
     def _end_session(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+        self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int
     ) -> Steps[Result]:
         """Close or expire a session, and delete its ephemeral znodes."""
         self.tree.start_undo(zxid)
@@ -440,7 +408,6 @@ class ZooKeeperStore:
             state.ephemerals,
             state.containers,
             state.ttls,
-            state.has_active_quotas,
         )
         self.sessions.clear()
         self.sessions.update(state.sessions)

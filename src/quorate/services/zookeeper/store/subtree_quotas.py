@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Final, TypeAlias
 
-from quorate.common.runtime.steps import Steps
+from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
 
@@ -62,10 +62,8 @@ class SubtreeQuotas:
         self._get = get
         self._read = read
         self._replace_data = replace_data
-        self.is_active = False
-        """Whether usage is counted and limits are enforced. This is replicated state, which format 6 turns on."""
-        self.root = Znode(b"", b"", NO_CHILDREN, b"")
-        """`/zookeeper/quota` if `is_active`, and otherwise a leaf. If it has no children, writes skip this class."""
+        self.root = _find_root(get)
+        """`/zookeeper/quota`. If it has no children, writes skip this class."""
         self._counted: bytes | None = None
         """The result of `count`, until the create that needs it."""
         self._path_to_count = b""
@@ -75,28 +73,19 @@ class SubtreeQuotas:
         self.last_violation: tuple[bytes, str, int, int] | None = None
         """(subtree, kind of limit, limit, usage with the write), until the frontend has logged it."""
 
-    def reset(self, is_active: bool) -> None:
-        """Start using the tree's current quota znodes. If `is_active`, they must hold the exact usage."""
-        self.is_active = is_active
-        self.root = (self._get(QUOTA_ROOT) if is_active else None) or Znode(b"", b"", NO_CHILDREN, b"")
+    def reset(self) -> None:
+        """Start using the quota znodes of a tree whose contents were replaced."""
+        self.root = _find_root(self._get)
         self._counted = None
 
-    def activate(self) -> Steps[None]:
-        """Count the usage of the quotas that were created before format 6, and start enforcing them."""
-        root = self._get(QUOTA_ROOT)
-        stack = [] if root is None else [(QUOTA_ROOT, iter(root.children.items()))]
+    def recount_all(self) -> None:
+        """Count the usage of every quota in an imported tree. This is slow, so a running node must not call it."""
+        stack = [(QUOTA_ROOT, self.root)]
         while stack:
-            entry = next(stack[-1][1], None)
-            if entry is None:
-                stack.pop()
-                continue
-            path, node = stack[-1][0] + b"/" + entry[0], entry[1]
+            path, node = stack.pop()
             if (subtree := subtree_of_stats(path)) is not None:
-                usage = yield from _count_usage(self._get(subtree))
-                self._replace_data(path, node, usage)
-            stack.append((path, iter(node.children.items())))
-            yield 1
-        self.reset(True)
+                self._replace_data(path, node, run_to_completion(_count_usage(self._get(subtree))))
+            stack += [(path + b"/" + name, child) for name, child in node.children.items()]
 
     def initial_data(self, path: bytes, data_buffer: bytes) -> bytes:
         """Return the data for a new znode: the usage if it is a `zookeeper_stats`, and otherwise `data_buffer`."""
@@ -192,6 +181,10 @@ class SubtreeQuotas:
             while work >= _LOOKUPS_PER_WORK_UNIT:
                 work -= _LOOKUPS_PER_WORK_UNIT
                 yield 1
+
+
+def _find_root(get: Callable[[bytes], Znode | None]) -> Znode:
+    return get(QUOTA_ROOT) or Znode(b"", b"", NO_CHILDREN, b"")
 
 
 def subtree_of_stats(path: bytes) -> bytes | None:

@@ -17,8 +17,8 @@ Counters. ZooKeeper stores the number of creates under a parent, which numbers s
 number of creates from it, which works below 2**31.
 
 Operations. Each operation takes a zxid from its caller and returns a `Result`. The checks run in the same order as in
-ZooKeeper's `PrepRequestProcessor`, because the order determines which error a client sees. `identities` is
-`None` if ACLs are not checked: before format 6, and for the server's own operations.
+ZooKeeper's `PrepRequestProcessor`, because the order determines which error a client sees. The server's own
+operations run as the superuser.
 
 Preimages. Two records of earlier state can be active during changes: `undo` covers the current command, and `overlay`
 has the first preimages since a snapshot started. A command that changes many znodes can span many event loop
@@ -37,7 +37,7 @@ from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import STAT, EventType
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
-from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER, Identities, Permission
 from quorate.services.zookeeper.store.subtree_quotas import Quota, SubtreeQuotas, subtree_of_stats
 from quorate.services.zookeeper.store.znode import (
     MAX_PATH_BYTES,
@@ -268,7 +268,6 @@ class ZnodeTree:
         ephemerals: dict[int, dict[bytes, None]],
         containers: dict[bytes, None],
         ttls: dict[bytes, int],
-        has_active_quotas: bool,
     ) -> None:
         """Replace the contents of the tree with those of a snapshot."""
         assert self.overlay is None
@@ -281,7 +280,7 @@ class ZnodeTree:
         self.ephemerals = ephemerals
         self.containers = containers
         self.ttls = ttls
-        self.quotas.reset(has_active_quotas)
+        self.quotas.reset()
 
     # --- undo log and snapshot overlay ------------------------------------------------------------------
 
@@ -390,10 +389,10 @@ class ZnodeTree:
 
     # --- operations -------------------------------------------------------------------------------------
 
-    def denies(self, identities: Identities | None, node: Znode, permission: int) -> bool:
+    def denies(self, identities: Identities, node: Znode, permission: int) -> bool:
         """Return whether the znode's ACL withholds `permission` from a client. Hot paths skip this for the open ACL."""
         acl = node.acl
-        if identities is None or acl == OPEN_ACL:
+        if acl == OPEN_ACL:
             return False
         if len(acl) >= MIN_LONG_ACL_BYTES:
             # The cost must be the same on every replica, so it assumes that the ACL is not cached.
@@ -410,7 +409,7 @@ class ZnodeTree:
         zxid: int,
         time_ms: int,
         with_stat: bool,
-        identities: Identities | None,
+        identities: Identities,
     ) -> Result:
         """Create a znode. The reply body is the created path, followed by the stat if `with_stat` is set (create2).
 
@@ -418,7 +417,7 @@ class ZnodeTree:
         """
         slash = path.rfind(b"/")
         if (flags & ~3 and flags != CONTAINER) or slash < 0 or acl is None or len(path) > MAX_CREATE_PATH_BYTES:
-            return _create_error(path, flags, acl, zxid, identities is not None)
+            return _create_error(path, flags, acl, zxid)
         parent_path = path[:slash]
         parent = self._sentinel
         try:
@@ -483,7 +482,7 @@ class ZnodeTree:
         ttl_ms: int,
         zxid: int,
         time_ms: int,
-        identities: Identities | None,
+        identities: Identities,
     ) -> Result:
         """Create a TTL node, like `create`. The reply body includes the stat."""
         if flags not in (TTL, SEQUENTIAL_TTL) or not 0 < ttl_ms <= MAX_TTL_MS:
@@ -495,7 +494,7 @@ class ZnodeTree:
             self.ttls[created_path] = ttl_ms
         return result
 
-    def delete(self, path: bytes, expected_version: int, zxid: int, identities: Identities | None) -> Result:
+    def delete(self, path: bytes, expected_version: int, zxid: int, identities: Identities) -> Result:
         """Delete a znode that has no children. The reply body is empty."""
         slash = path.rfind(b"/")
         if slash < 0 or path in RESERVED_PATHS or len(path) > MAX_PATH_BYTES:
@@ -534,7 +533,7 @@ class ZnodeTree:
         """Delete the znode at `path` only if it is still a container that has lost its last child."""
         if self.emptied_at(path) is None:
             return error_result(ErrorCode.NOT_EMPTY, zxid)
-        return self.delete(path, -1, zxid, None)
+        return self.delete(path, -1, zxid, SUPERUSER)
 
     def emptied_at(self, path: bytes) -> int | None:
         """Return the zxid at which a container lost its last child.
@@ -552,7 +551,7 @@ class ZnodeTree:
         write = self.last_ttl_write(path)
         if write is None or write[0] != mzxid:
             return error_result(ErrorCode.BAD_VERSION, zxid)
-        return self.delete(path, -1, zxid, None)
+        return self.delete(path, -1, zxid, SUPERUSER)
 
     def last_ttl_write(self, path: bytes) -> tuple[int, int] | None:
         """Return the mzxid and mtime of a TTL node that has no children, or else `None`."""
@@ -569,7 +568,7 @@ class ZnodeTree:
         expected_version: int,
         zxid: int,
         time_ms: int,
-        identities: Identities | None,
+        identities: Identities,
     ) -> Result:
         """Replace a znode's data. The reply body is the new stat."""
         node = self.get(path)
@@ -600,7 +599,7 @@ class ZnodeTree:
         return (_OK, zxid, stat, ((_DATA_CHANGED, path, node.acl),))
 
     def set_acl(
-        self, path: bytes, acl: bytes | None, expected_version: int, zxid: int, identities: Identities | None
+        self, path: bytes, acl: bytes | None, expected_version: int, zxid: int, identities: Identities
     ) -> Result:
         """Replace a znode's ACL. `acl` is `None` if the request's ACL was invalid. The reply body is the new stat."""
         node = self.get(path)
@@ -623,7 +622,7 @@ class ZnodeTree:
         node.stat = _pack_stat(*fields)
         return (_OK, zxid, node.stat, _NO_EVENTS)
 
-    def check(self, path: bytes, expected_version: int, zxid: int, identities: Identities | None) -> Result:
+    def check(self, path: bytes, expected_version: int, zxid: int, identities: Identities) -> Result:
         """Check that a znode exists and has the expected version. The reply body is empty."""
         node = self.get(path)
         if node is None or not path:
@@ -708,11 +707,10 @@ def _no_auth(path: bytes, zxid: int) -> Result:
     return error_result(ErrorCode.BAD_ARGUMENTS if b"\0" in path else ErrorCode.NO_AUTH, zxid)
 
 
-def _create_error(path: bytes, flags: int, acl: bytes | None, zxid: int, has_ttl_nodes: bool) -> Result:
+def _create_error(path: bytes, flags: int, acl: bytes | None, zxid: int) -> Result:
     if flags & ~3 and flags != CONTAINER:
-        # Only createTTL may request a TTL node, and only from format 6 on.
-        is_unimplemented = flags in (TTL, SEQUENTIAL_TTL) and not has_ttl_nodes
-        return error_result(ErrorCode.UNIMPLEMENTED if is_unimplemented else ErrorCode.BAD_ARGUMENTS, zxid)
+        # Only createTTL may request a TTL node.
+        return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
     if b"/" not in path or b"\0" in path or len(path) > MAX_CREATE_PATH_BYTES:
         return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
     assert acl is None

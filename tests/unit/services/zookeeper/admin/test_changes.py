@@ -6,19 +6,16 @@ from typing import Any
 
 import pytest
 
-from quorate.common.runtime.format_version import ZNODE_EDIT_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
 from quorate.services.common.browse import KEY_CHANGED
 from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit, write
-from tests.support.zookeeper.frontend_cluster import Cluster, FakeGroup, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 
 async def create_znode(cluster: Cluster) -> tuple[RawClient, int]:
     """Create /key and return the client and the znode's mzxid."""
-    for node in cluster.nodes.values():
-        node.store.cluster_format = ZNODE_EDIT_FORMAT
     raw = await RawClient.open(cluster.nodes[1].endpoint)
     assert (await raw.call(1, Op.CREATE, Create(b"/key", b"old").encode()))[0] == 0
     return raw, cluster.nodes[1].store.zxid
@@ -49,12 +46,10 @@ def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pyte
     on_simulated_loop(work)
 
 
-def test_edit_reaches_the_log_only_from_the_console_of_an_upgraded_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edit_reaches_the_log_only_from_the_console() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             raw, mzxid = await create_znode(cluster)
             assert (await raw.call(2, EDIT_ZNODE, pack_edit(b"/key", b"new", mzxid)))[0] == ErrorCode.UNIMPLEMENTED
-            monkeypatch.setattr(FakeGroup, "format", lambda _: ZNODE_EDIT_FORMAT - 1)
-            assert "upgraded" in str(await cluster.nodes[1].frontend.data_browser().update(b"/key", b"new", mzxid))
 
     on_simulated_loop(work)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import ReconfigRequest
 from quorate.services.api import Member, Membership, MembershipChanges
@@ -87,8 +86,6 @@ def test_invalid_request_is_rejected(arguments: dict[str, bytes]) -> None:
 def test_publication_is_conditional_and_does_not_survive_a_restore() -> None:
     store = ZooKeeperStore()
     empty_bytes = store.tree.data_bytes
-    assert store.apply([commands.publish_config(0, TEXT)], 1)[0][0] == ErrorCode.UNIMPLEMENTED
-    store.cluster_format = ZOOKEEPER_ACL_FORMAT
     first, second = store.apply([commands.publish_config(0, TEXT), commands.publish_config(0, b"stale")], 1)
     assert (first[0], first[3][0][:2], second[0]) == (0, (3, CONFIG_PATH), ErrorCode.BAD_VERSION)
     znode = store.tree.get(CONFIG_PATH)

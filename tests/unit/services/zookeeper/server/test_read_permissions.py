@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.common.runtime.steps import TURN_WORK, Steps, run_to_completion
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
@@ -49,9 +48,8 @@ async def open_owner(cluster: Cluster) -> RawClient:
 
 @asynccontextmanager
 async def clients() -> AsyncIterator[tuple[Cluster, RawClient, RawClient]]:
-    """Provide a cluster that enforces ACLs, a client that matches `PRIVATE`, and one that does not."""
+    """Provide a cluster, a client that matches `PRIVATE`, and one that does not."""
     async with Cluster() as cluster:
-        cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
         yield cluster, await open_owner(cluster), await RawClient.open(cluster.endpoints[0])
 
 
@@ -80,8 +78,6 @@ def test_denied_read_returns_nothing_and_sets_no_watch(op: Op) -> None:
             assert await stranger.call(1, op, PathAndWatch(b"/a", True).encode()) == (ErrorCode.NO_AUTH, b"")
             assert cluster.nodes[1].frontend.watches.count() == 0
             assert (await stranger.call(1, op, PathAndWatch(b"/a/0", False).encode()))[0] == 0
-            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT - 1
-            assert (await stranger.call(1, op, PathAndWatch(b"/a", False).encode()))[0] == 0
 
     on_simulated_loop(scenario)
 

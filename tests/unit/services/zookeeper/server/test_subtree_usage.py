@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.net.wire.zookeeper.protocol import AclEntry, Create, Op, pack_multi
@@ -25,9 +24,6 @@ def test_get_all_children_number() -> None:
                 code, body = await raw.call(1, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(path))
                 return code or int.from_bytes(body, "big")
 
-            store.cluster_format = ZOOKEEPER_ACL_FORMAT - 1
-            assert await count(b"/") == ErrorCode.UNIMPLEMENTED
-            store.cluster_format = ZOOKEEPER_ACL_FORMAT
             unreadable = Create(b"/a/b", b"", (AclEntry(30, b"world", b"anyone"),))
             items = (Create(b"/a", b""), unreadable, *(Create(b"/a/b/%d" % number, b"") for number in range(5_000)))
             await raw.call(2, Op.MULTI, pack_multi(items))
@@ -44,7 +40,6 @@ def test_concurrent_large_counts_are_limited_and_end_with_their_connection(monke
     async def main() -> None:
         async with Cluster() as cluster:
             node = cluster.nodes[1]
-            node.store.cluster_format = ZOOKEEPER_ACL_FORMAT
             first, second = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
             items = (Create(b"/a", b""), *(Create(b"/a/%d" % number, b"") for number in range(5_000)))
             await first.call(1, Op.MULTI, pack_multi(items))
@@ -67,7 +62,6 @@ def test_concurrent_large_counts_are_limited_and_end_with_their_connection(monke
 def test_soft_limit_is_logged_and_counted(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with Cluster() as cluster:
-            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
             raw = await RawClient.open(cluster.endpoints[0])
             for name in (b"", b"/zookeeper_limits", b"/zookeeper_stats"):
                 await raw.call(1, Op.CREATE, Create(b"/zookeeper/quota/a" + name, b"count=0,bytes=-1").encode())

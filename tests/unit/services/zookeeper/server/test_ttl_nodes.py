@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader
 from quorate.net.wire.zookeeper.protocol import (
@@ -31,7 +30,6 @@ TTL_MS = 100_000
 @pytest.fixture
 def writer() -> Writer:
     writer = Writer()
-    writer.store.cluster_format = ZOOKEEPER_ACL_FORMAT
     assert writer.execute(CreateTTL(b"/t", b"data", TTL_MS))[0] == ErrorCode.OK
     return writer
 
@@ -47,13 +45,6 @@ def test_create_returns_a_stat_without_an_owner(writer: Writer) -> None:
 def test_invalid_ttl_or_mode_is_rejected(writer: Writer, flags: int, ttl_ms: int) -> None:
     assert writer.execute(CreateTTL(b"/missing/x", b"", ttl_ms, flags=flags))[0] == ErrorCode.BAD_ARGUMENTS
     assert writer.create(b"/x", flags=TTL)[0] == ErrorCode.BAD_ARGUMENTS
-
-
-def test_ttl_nodes_need_format_6() -> None:
-    writer, item = Writer(), CreateTTL(b"/t", b"", 1)
-    assert writer.execute(item)[0] == writer.create(b"/t", flags=TTL)[0] == ErrorCode.UNIMPLEMENTED
-    [result] = read_multi_results(JuteReader(writer.write(Op.MULTI, pack_multi((item,)))[2]))
-    assert result.error == ErrorCode.UNIMPLEMENTED
 
 
 def test_multi_creates_deletes_and_rolls_back_ttl_nodes(writer: Writer) -> None:
@@ -140,8 +131,6 @@ def test_write_ages_are_close_lower_bounds_in_little_memory() -> None:
 def test_ttl_node_expires_on_time_across_a_leader_change() -> None:
     async def main() -> None:
         async with Cluster(2) as cluster:
-            for node in cluster.nodes.values():
-                node.store.cluster_format = ZOOKEEPER_ACL_FORMAT
             tree = cluster.nodes[1].store.tree
             raw = await RawClient.open(cluster.endpoints[1], 40_000)
             assert (await raw.call(1, Op.CREATE_TTL, CreateTTL(b"/t", b"", TTL_MS).encode()))[0] == ErrorCode.OK

@@ -97,9 +97,9 @@ def test_empty_multi_succeeds() -> None:
     assert multi(Writer()) == (0, 2, MULTI_END, ())
 
 
-@pytest.mark.parametrize(("flags", "error"), [(5, -6), (9, -8)])
-def test_create_with_unsupported_flags_is_rejected(flags: int, error: int) -> None:
-    assert errors(multi(Writer(), Create(b"/a", b"", flags=flags))) == [error]
+@pytest.mark.parametrize("flags", [5, 9])
+def test_create_with_unsupported_flags_is_rejected(flags: int) -> None:
+    assert errors(multi(Writer(), Create(b"/a", b"", flags=flags))) == [-8]
 
 
 def test_create_container_in_multi_returns_create2_result() -> None:
@@ -110,12 +110,12 @@ def test_create_container_in_multi_returns_create2_result() -> None:
     assert child == MultiResult(Op.CREATE, path=b"/box/a")
 
 
-def test_create_ttl_in_multi_is_unimplemented() -> None:
+def test_create_ttl_in_multi_ignores_the_ttl_without_a_ttl_flag() -> None:
     items = MULTI_HEADER.pack(Op.CREATE_TTL, False, -1) + Create(b"/a", b"").encode() + bytes(8)
     result = Writer().write(
         Op.MULTI, items + MULTI_HEADER.pack(Op.DELETE, False, -1) + Delete(b"/").encode() + MULTI_END
     )
-    assert read_multi_results(JuteReader(result[2])) == [MultiResult(Op.ERROR, -6), MultiResult(Op.ERROR, -2)]
+    assert read_multi_results(JuteReader(result[2])) == [MultiResult(Op.ERROR, 0), MultiResult(Op.ERROR, -8)]
 
 
 def test_set_acl_in_multi_is_a_marshalling_error() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import NULL, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
@@ -36,20 +35,16 @@ Request = Create | Delete | SetData | SetACL | Check
 class Client(Writer):
     """A session that sends each write with the given identities."""
 
-    def __init__(self, cluster_format: int = ZOOKEEPER_ACL_FORMAT) -> None:
-        super().__init__()
-        self.store.cluster_format = cluster_format
-
-    def send(self, identities: Identities | None, op: int, body: bytes) -> int:
+    def send(self, identities: Identities, op: int, body: bytes) -> int:
         error, _, reply, _ = self.apply(commands.write(self.session_id, self.epoch, op, body, identities))
         return error or multi_error(reply)
 
-    def run(self, identities: Identities | None, request: Request) -> int:
+    def run(self, identities: Identities, request: Request) -> int:
         if isinstance(request, Check):
             return self.multi(identities, request)
         return self.send(identities, request.op, request.encode())
 
-    def multi(self, identities: Identities | None, *requests: Request) -> int:
+    def multi(self, identities: Identities, *requests: Request) -> int:
         return self.send(identities, Op.MULTI, pack_multi(requests))  # type: ignore[arg-type]
 
     def acl(self, path: bytes) -> bytes:
@@ -62,7 +57,7 @@ class Client(Writer):
     ("scheme", "name", "matching"),
     [
         (b"world", b"anyone", [ANN, BOB, GUEST, NO_IDENTITIES]),
-        (b"auth", b"", [ANN, BOB]),
+        (b"auth", b"", []),
         (b"digest", b"ann:hash", [ANN]),
         (b"digest", b"ann:other", []),
         (b"sasl", b"bob", [BOB]),
@@ -182,14 +177,9 @@ def test_expansion_is_limited() -> None:
     assert client.multi(large, *[Create(b"/%d" % n, b"", acls[n % 2]) for n in range(300)]) == 0
 
 
-def test_enforcement_starts_with_format_6_on_running_and_restored_replicas() -> None:
-    running = Client(ZOOKEEPER_ACL_FORMAT - 1)
-    assert running.run(None, Create(b"/literal", b"", CREATOR)) == 0
-    assert running.run(None, Create(b"/ann", b"", ANN_ONLY)) == 0
-    assert running.run(None, Create(b"/sasl", b"", (AclEntry(1, b"sasl", b"bob"),))) == ErrorCode.INVALID_ACL
-    # A node can learn of the new format before the leader does.
-    assert running.run(None, SetData(b"/ann", b"")) == running.run(BOB, SetData(b"/ann", b"")) == 0
-    assert running.acl(b"/literal") == pack_acl(CREATOR)
+def test_acls_are_enforced_on_running_and_restored_replicas() -> None:
+    running = Client()
+    assert running.run(GUEST, Create(b"/ann", b"", ANN_ONLY)) == 0
 
     restored = Client()
     restored.store = ZooKeeperStore()
@@ -198,15 +188,10 @@ def test_enforcement_starts_with_format_6_on_running_and_restored_replicas() -> 
         loader.feed(chunk)
     loader.finish()
     for client in (running, restored):
-        client.store.cluster_format = ZOOKEEPER_ACL_FORMAT
-        assert client.run(None, Create(b"/open", b"")) == 0
         assert client.run(BOB, SetData(b"/ann", b"")) == ErrorCode.NO_AUTH
-        assert client.run(GUEST, SetData(b"/literal", b"")) == ErrorCode.NO_AUTH
-        assert client.run(BOB, SetData(b"/literal", b"")) == 0
         assert client.run(ANN, Create(b"/expanded", b"", CREATOR)) == 0
         assert client.acl(b"/expanded") == pack_acl(ANN_ONLY)
-        assert client.run(None, SetData(b"/ann", b"")) == ErrorCode.CONNECTION_LOSS
-        assert client.run(ANN, SetData(b"/ann", b"")) == ErrorCode.SESSION_MOVED
+        assert client.run(ANN, SetData(b"/ann", b"")) == 0
     assert running.store.digest() == restored.store.digest()
 
 

@@ -23,7 +23,7 @@ from quorate.net.wire.zookeeper.protocol import (
     pack_multi,
 )
 from quorate.services.zookeeper.store import commands, snapshot
-from quorate.services.zookeeper.store.snapshot import SnapshotLoader
+from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, SnapshotLoader
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
 
@@ -177,19 +177,11 @@ def test_malformed_chunk_leaves_store_unchanged(noise: bytes, chunk_index: int, 
             assert store.digest() == initial_digest
 
 
-def test_unknown_format_is_rejected() -> None:
+@pytest.mark.parametrize("version", [FORMAT_VERSION - 1, FORMAT_VERSION + 1])
+def test_unknown_format_is_rejected(version: int) -> None:
     """The format is checked before the other header fields are decoded."""
-    with pytest.raises(UnknownFormatError, match="the ZooKeeper snapshot has format 4"):
-        ZooKeeperStore().restore().feed(msgspec.msgpack.encode((1, 4, "a zxid of another kind")))
-
-
-def test_format_1_snapshot_without_containers_is_readable() -> None:
-    writer = Writer()
-    writer.create(b"/a", b"data", flags=1)
-    header, *rest = writer.store.snapshot()
-    _, version, *other_fields = msgspec.msgpack.decode(header)
-    assert version == 2
-    assert restore_store([msgspec.msgpack.encode([1, 1, *other_fields]), *rest]).digest() == writer.store.digest()
+    with pytest.raises(UnknownFormatError, match=f"the ZooKeeper snapshot has format {version}"):
+        ZooKeeperStore().restore().feed(msgspec.msgpack.encode((1, version, "a zxid of another kind")))
 
 
 def test_closing_snapshot_early_releases_overlay() -> None:

@@ -93,8 +93,8 @@ def test_invalid_create_is_rejected(writer: Writer, path: bytes, error: int) -> 
 
 
 @pytest.mark.parametrize("flags", [5, 6])
-def test_ttl_znodes_are_unimplemented(writer: Writer, flags: int) -> None:
-    assert writer.create(b"/a", flags=flags)[0] == UNIMPLEMENTED
+def test_plain_create_rejects_ttl_flags(writer: Writer, flags: int) -> None:
+    assert writer.create(b"/a", flags=flags)[0] == BAD_ARGUMENTS
 
 
 @pytest.mark.parametrize("flags", [7, 8, -1])
@@ -231,7 +231,7 @@ def test_version_wraps_and_skips_the_wildcard_version(writer: Writer, version: i
 
 def test_set_acl_checks_version_and_validates_acl(writer: Writer) -> None:
     writer.create(b"/a")
-    acl = (AclEntry(1, b"digest", b"user:hash"),)
+    acl = (AclEntry(1, b"digest", b"user:hash"), AclEntry(16, b"world", b"anyone"))
     result = writer.execute(SetACL(b"/a", acl, 0))
     assert result == (0, 3, Stat(2, 2, 2, 2, 0, 0, 1, 0, 0, 0, 2).encode(), ())
     node = writer.store.tree.get(b"/a")

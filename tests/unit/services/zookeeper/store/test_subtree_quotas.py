@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.common.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader
 from quorate.net.wire.zookeeper.protocol import (
@@ -33,12 +32,6 @@ from tests.support.zookeeper.store_helpers import PASSWORD, Writer, apply_all
 
 LIMITS, STATS = b"/zookeeper_limits", b"/zookeeper_stats"
 SUBTREES = (b"/a", b"/a/b", b"/c")
-
-
-def new_writer() -> Writer:
-    writer = Writer()
-    writer.store.cluster_format = ZOOKEEPER_ACL_FORMAT
-    return writer
 
 
 def set_quota(writer: Writer, path: bytes, limits: bytes | None) -> None:
@@ -110,15 +103,13 @@ def random_commands(rng: random.Random, writer: Writer) -> list[bytes]:
 @given(st.integers(0, 2**32))
 def test_usage_equals_a_recount_on_all_replicas(seed: int) -> None:
     rng, writer = random.Random(seed), Writer()
-    store, upgrade_at = writer.store, rng.choice([0, 20])
+    store = writer.store
     store.work_per_apply = rng.choice([1, 250])
     for path in SUBTREES:
         set_quota(writer, path, rng.choice([b"", b"count=2", b"countHardLimit=9", b"byteHardLimit=90"]))
     replica = None
     for step in range(80):
         snapshot, digest = (store.snapshot(), store.digest()) if step % 20 == 0 else (None, "")
-        if step == upgrade_at:
-            store.cluster_format = ZOOKEEPER_ACL_FORMAT
         batch = [*random_commands(rng, writer), commands.delete_container(b"/missing")]
         results = apply_all(store, batch, store.time_ms + 2)
         if snapshot is not None:
@@ -129,15 +120,13 @@ def test_usage_equals_a_recount_on_all_replicas(seed: int) -> None:
             loader.finish()
             assert replica.digest() == digest
         assert replica is not None
-        replica.cluster_format = store.cluster_format
         assert apply_all(replica, batch, store.time_ms) == results
-        if step >= upgrade_at:
-            assert_usage_is_exact(store)
-            assert_usage_is_exact(replica)
+        assert_usage_is_exact(store)
+        assert_usage_is_exact(replica)
 
 
 def test_hard_limits_reject_and_soft_limits_are_recorded() -> None:
-    writer = new_writer()
+    writer = Writer()
     quotas = writer.store.tree.quotas
     writer.create(b"/a", b"12")
     set_quota(writer, b"/a", b"count=-1,bytes=3=;countHardLimit=2")
@@ -158,7 +147,7 @@ def test_hard_limits_reject_and_soft_limits_are_recorded() -> None:
 
 
 def test_session_end_deletes_ephemeral_stats_together_with_their_subtree() -> None:
-    writer = new_writer()
+    writer = Writer()
     for path in (b"", b"/1", b"/2", b"/3", b"/4", b"/5"):
         writer.create(QUOTA_ROOT + b"/a" + path)
     writer.create(QUOTA_ROOT + b"/a" + STATS, flags=1)
@@ -168,26 +157,18 @@ def test_session_end_deletes_ephemeral_stats_together_with_their_subtree() -> No
     assert_usage_is_exact(writer.store)
 
 
-def test_quotas_have_no_effect_before_format_6() -> None:
-    writer = Writer()
-    set_quota(writer, b"/a", b"countHardLimit=0")
-    assert (writer.create(b"/a")[0], usage(writer.store, b"/a")) == (ErrorCode.OK, b"count=0,bytes=0")
-    writer.store.cluster_format = ZOOKEEPER_ACL_FORMAT
-    assert (writer.create(b"/a/b")[0], usage(writer.store, b"/a")) == (ErrorCode.QUOTA_EXCEEDED, b"count=1,bytes=0")
-
-
 @pytest.mark.parametrize(
     "limits", [None, b"=", b"\xff", b"countHardLimit=", b"countHardLimit=0x", b"countHardLimit=" + b"0" * 5_000]
 )
 def test_malformed_limits_are_ignored(limits: bytes | None) -> None:
-    writer = new_writer()
+    writer = Writer()
     set_quota(writer, b"/a", limits)
     assert (writer.create(b"/a")[0], usage(writer.store, b"/a")) == (ErrorCode.OK, b"count=1,bytes=0")
 
 
 @pytest.mark.parametrize("path", [b"", b"/zookeeper", b"/zookeeper/quota", b"/x" * (MAX_QUOTA_DEPTH + 1)])
 def test_unsupported_subtrees_have_no_quota(path: bytes) -> None:
-    writer = new_writer()
+    writer = Writer()
     set_quota(writer, path, b"countHardLimit=0")
     for depth in range(1, MAX_QUOTA_DEPTH + 2):
         assert writer.create(b"/x" * depth)[0] == ErrorCode.OK
@@ -196,7 +177,7 @@ def test_unsupported_subtrees_have_no_quota(path: bytes) -> None:
 
 @pytest.mark.parametrize("in_multi", [False, True])
 def test_large_subtree_is_counted_in_steps(in_multi: bool) -> None:
-    writer = new_writer()
+    writer = Writer()
     store = writer.store
     writer.write(Op.MULTI, pack_multi((Create(b"/a", b""), *(Create(b"/a/%d" % n, b"x") for n in range(12_000)))))
     writer.create(QUOTA_ROOT + b"/a")
@@ -210,7 +191,7 @@ def test_large_subtree_is_counted_in_steps(in_multi: bool) -> None:
 
 
 def test_multi_can_count_every_subtree_once_but_not_one_subtree_repeatedly() -> None:
-    writer = new_writer()
+    writer = Writer()
     writer.write(Op.MULTI, pack_multi((Create(b"/a", b""), *(Create(b"/a/%d" % n, b"") for n in range(12_000)))))
     for path in (b"/a", b"/c", b"/d"):
         writer.create(QUOTA_ROOT + path)
@@ -226,7 +207,7 @@ def test_multi_can_count_every_subtree_once_but_not_one_subtree_repeatedly() -> 
 
 @given(st.integers(0, 2**32))
 def test_descendants_are_counted_at_one_zxid_while_the_tree_changes(seed: int) -> None:
-    rng, writer = random.Random(seed), new_writer()
+    rng, writer = random.Random(seed), Writer()
     store, tree = writer.store, writer.store.tree
     writer.create(b"/a")
     writer.create(b"/ab")
