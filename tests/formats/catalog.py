@@ -16,7 +16,7 @@ import msgspec
 from msgspec import inspect as types
 
 import quorate
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT, OLDEST
+from quorate.common.runtime.format_version import OLDEST
 from quorate.consensus.api.membership import Configuration, decode_configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.paxos import hard_state as paxos
@@ -77,7 +77,7 @@ class Format:
 
 def golden_file(name: str, version: int) -> Path | None:
     """Return the golden file for a format version, falling back to the most recent earlier version that has one."""
-    candidates = (GOLDEN / str(earlier) / name for earlier in range(version, 0, -1))
+    candidates = (GOLDEN / str(earlier) / name for earlier in range(version, OLDEST - 1, -1))
     return next((path for path in candidates if path.exists()), None)
 
 
@@ -103,10 +103,8 @@ def write_wal(version: int) -> bytes:
     log.commit()
     log.append(1, [TruncateFrom(4), CompactedThrough(1, 1, b"configuration")])
     log.append(2, [SaveEntry(Entry(1, 7, b""))])
-    if version >= 5:
-        log.append(3, [SaveMetadata(b"old"), SaveState(b"old"), DiscardGroup(), SaveMetadata(b"new")])
-    if version >= 6:
-        log.append(1, [AppliedThrough(2)])
+    log.append(3, [SaveMetadata(b"old"), SaveState(b"old"), DiscardGroup(), SaveMetadata(b"new")])
+    log.append(1, [AppliedThrough(2)])
     log.close()
     return disk.read(SEGMENT)
 
@@ -175,7 +173,7 @@ def read_identity(data: bytes, version: int) -> object:
         "node": identity.node,
         "incarnation": identity.incarnation,
         "protocol": identity.protocol,
-        "formation": identity.founders,
+        "founders": identity.founders,
         "addresses": identity.addresses,
         "voters": identity.voters,
         "recovered_from": identity.recovered_from,
@@ -204,7 +202,7 @@ def read_rename_plan(data: bytes, version: int) -> object:
 
 def read_paxos_hard_state(data: bytes, version: int) -> object:
     state = paxos.decode_hard_state(data)
-    return {"promised": state.promised, "chosen_position": state.chosen_index, "reaccepted": state.reaccepted}
+    return {"promised": state.promised, "chosen_index": state.chosen_index, "reaccepted": state.reaccepted}
 
 
 def read_zab_hard_state(data: bytes, version: int) -> object:
@@ -320,7 +318,7 @@ FORMATS = {
     "snapshot_file": Format(write_snapshot_file, read_snapshot_file),
     "backup": Format(write_backup, read_backup),
     "identity": Format(write_identity, read_identity),
-    "unfinished_moves": Format(write_rename_plan, read_rename_plan),
+    "rename_plan": Format(write_rename_plan, read_rename_plan),
     "raft_hard_state": Format(lambda _: raft.encode_hard_state(5, 2), lambda data, _: raft.decode_hard_state(data)),
     "paxos_hard_state": Format(
         lambda _: paxos.encode_hard_state(9, 4, {(5, 3): 9, (6, 3): 9}),
@@ -342,7 +340,7 @@ FORMATS = {
         read_snapshot_header,
     ),
     "object_state": Format(write_object_state, read_object_state),
-    "local_log": Format(write_local_log, read_local_log, EVENTUAL_FORMAT),
+    "local_log": Format(write_local_log, read_local_log),
     **{
         f"{name}_{kind}": Format(partial(write, service), partial(read, service), service.since)
         for name, service in SERVICES.items()
@@ -355,7 +353,7 @@ FORMATS = {
 
 STORED_TYPES: dict[str, Any] = {
     "identity": metadata._IdentityRecord,
-    "unfinished moves": atomic_rename.RenamePlan,
+    "rename plan": atomic_rename.RenamePlan,
     "backup": tuple[backup.BackupHeader, backup.BackupGroup],
     "configuration": Configuration,
     "log entry": Payload,

@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 
 import quorate
-from quorate.common.runtime.format_version import CONSUL_FORMAT, OLDEST
+from quorate.common.runtime.format_version import OLDEST
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.zookeeper.protocol import (
     AclEntry,
@@ -125,28 +125,24 @@ def zookeeper_commands(version: int) -> list[bytes]:
         zookeeper.delete_container(b"/missing"),
         zookeeper.close_session(0x2000, 4),
         zookeeper.expire_session(0x3000, 3),
+        write_as(ann, Create(b"/private", b"", (AclEntry(31, b"auth", b""), AclEntry(1, b"sasl", b"bob")))),
+        write_as(ann, SetData(b"/private", b"7")),
+        write_as(Identities([(b"sasl", b"bob")]), SetData(b"/private", b"8")),
+        write_as(Identities(), SetData(b"/private", b"9")),
+        write(Op.CREATE_TTL, CreateTTL(b"/a/ttl-", b"10", 60_000, flags=6).encode()),
+        zookeeper.delete_ttl_node(b"/a/ttl-0000000002", 22),
+        write(Op.CREATE, Create(b"/zookeeper/quota/a", b"").encode()),
+        write(Op.CREATE, Create(b"/zookeeper/quota/a/zookeeper_limits", b"countHardLimit=4").encode()),
+        write(Op.MULTI, pack_multi((Create(b"/zookeeper/quota/a/zookeeper_stats", b""),))),
+        write(Op.CREATE, Create(b"/a/over-quota", b"").encode()),
+        zookeeper.publish_config(0, b"server.1=a:3181:0:participant;a:2181\nversion=1"),
+        zookeeper.publish_config(0, b"version=2"),
+        write(Op.SET_DATA, SetData(b"/private", b"11").encode()),
+        write_as(ann, SetData(b"/private", b"12")),
     ]
-    if version >= 6:
-        samples += [
-            write_as(ann, Create(b"/private", b"", (AclEntry(31, b"auth", b""), AclEntry(1, b"sasl", b"bob")))),
-            write_as(ann, SetData(b"/private", b"7")),
-            write_as(Identities([(b"sasl", b"bob")]), SetData(b"/private", b"8")),
-            write_as(Identities(), SetData(b"/private", b"9")),
-            write(Op.CREATE_TTL, CreateTTL(b"/a/ttl-", b"10", 60_000, flags=6).encode()),
-            zookeeper.delete_ttl_node(b"/a/ttl-0000000002", 22),
-            write(Op.CREATE, Create(b"/zookeeper/quota/a", b"").encode()),
-            write(Op.CREATE, Create(b"/zookeeper/quota/a/zookeeper_limits", b"countHardLimit=4").encode()),
-            write(Op.MULTI, pack_multi((Create(b"/zookeeper/quota/a/zookeeper_stats", b""),))),
-            write(Op.CREATE, Create(b"/a/over-quota", b"").encode()),
-            zookeeper.publish_config(0, b"server.1=a:3181:0:participant;a:2181\nversion=1"),
-            zookeeper.publish_config(0, b"version=2"),
-            write(Op.SET_DATA, SetData(b"/private", b"11").encode()),
-            write_as(ann, SetData(b"/private", b"12")),
-        ]
-    if version >= 9:
-        samples.append(zookeeper.create_session(0x4000, 4000, password, 1))
-        edit = zookeeper.pack_edit(b"/private", b"13", mzxid=20)
-        samples += [zookeeper.write(0x4000, len(samples), zookeeper.EDIT_ZNODE, edit, ann)] * 2
+    samples.append(zookeeper.create_session(0x4000, 4000, password, 1))
+    edit = zookeeper.pack_edit(b"/private", b"13", mzxid=20)
+    samples += [zookeeper.write(0x4000, len(samples), zookeeper.EDIT_ZNODE, edit, ann)] * 2
     return samples
 
 
@@ -257,34 +253,29 @@ def cluster_commands(version: int) -> list[bytes]:
         ),
         cluster.Remove(1, 2),
         cluster.Remove(0, 2),
+        cluster.SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "zookeeper", "zab")]),
+        *version_reached_commands(10),
+        cluster.Add(0, 4, address(4)),
+        cluster.BindIncarnation(4, incarnation_of(4), address(4), ""),
+        *version_reached_commands(12),
+        cluster.Promote(0, 4),
+        *version_reached_commands(13),
+        cluster.CreateGroup("etcd", "paxos"),
+        cluster.CreateGroup("etcd", "raft", (3,), is_exclusive=False),
+        cluster.SetReplicas(101, (3, 4)),
+        cluster.VersionReached(101, 13, 1),
+        cluster.SetReplicas(101, (4,)),
+        cluster.DropGroup(1),
     ]
-    if version >= 5:
-        commands += [
-            cluster.SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "zookeeper", "zab")]),
-            *version_reached_commands(10),
-            cluster.Add(0, 4, address(4)),
-            cluster.BindIncarnation(4, incarnation_of(4), address(4), ""),
-            *version_reached_commands(12),
-            cluster.Promote(0, 4),
-            *version_reached_commands(13),
-            cluster.CreateGroup("etcd", "paxos"),
-            cluster.CreateGroup("etcd", "raft", (3,), is_exclusive=False),
-            cluster.SetReplicas(101, (3, 4)),
-            cluster.VersionReached(101, 13, 1),
-            cluster.SetReplicas(101, (4,)),
-            cluster.DropGroup(1),
-        ]
-    if version >= 6:
-        commands += [cluster.IncrementVersion(12), cluster.IncrementVersion(13)]
-    if version >= 7:
-        commands += [
-            *(cluster.VersionReached(group, 14) for group in (0, 100)),
-            cluster.SetLabels(3, incarnation_of(3), cluster.NodeLabels("host", "zone")),
-            cluster.StartReshard(0, 7, "etcd", 2, 1, {0: (3,), 1: (4,)}),
-            cluster.FinishSlotMove(SlotMove(2, 0, 1, 8192, 8200)),
-            cluster.SetLeaderZone("zone"),
-            cluster.Drain(4),
-        ]
+    commands += [cluster.IncrementVersion(12), cluster.IncrementVersion(13)]
+    commands += [
+        *(cluster.VersionReached(group, 14) for group in (0, 100)),
+        cluster.SetLabels(3, incarnation_of(3), cluster.NodeLabels("host", "zone")),
+        cluster.StartReshard(0, 7, "etcd", 2, 1, {0: (3,), 1: (4,)}),
+        cluster.FinishSlotMove(SlotMove(2, 0, 1, 8192, 8200)),
+        cluster.SetLeaderZone("zone"),
+        cluster.Drain(4),
+    ]
     return [cluster.encode(command) for command in commands]
 
 
@@ -338,37 +329,32 @@ def objects_commands(version: int) -> list[bytes]:
             ((pears, commit_id(*success)),), ((pears, None),), (failure,), completed_tasks=(f"{NOW_MS}-00000001.2",)
         ),
         Postpone(f"{NOW_MS}-00000001.1", NOW_MS + 9),
+        Sweep(0, NOW_MS - 1),
+        Commit((), (), ((make_result_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
+        Commit((), deleted=(pears,)),
+        EnableOutbound(),
     ]
-    if version >= 4:
-        commands += [
-            Sweep(0, NOW_MS - 1),
-            Commit((), (), ((make_result_key("opaque"), success[1]),), (Task(timer, apples), Task(timer, pears))),
-            Commit((), deleted=(pears,)),
-            EnableOutbound(),
-        ]
-    if version >= 7:
-        resolved, pending, forgotten, committed, aborted = (Attempt(b"%d" % n, 5, NOW_MS + 8) for n in range(5))
-        slotted = (make_result_key(f"{NOW_MS}-request3"), encode_callerless(CachedResult(b"3", slot=5)))
-        named = Task(TaskSpec(NOW_MS + 8, "/stock/pears/rot", b"{}", (), "rot"))
-        commands += [
-            Prepare(resolved, Commit(((pears, 0),), ((pears, b"30"),), tasks=(named,), slot=5)),
-            Resolve(resolved.id, True),
-            Prepare(pending, Commit((), ((pears, b"40"),), slot=5)),
-            Commit((), ((pears, b"50"),)),
-            Commit((), slot=5, attempt=forgotten, participants=(1,)),
-            Commit((), (), (slotted,), slot=5, attempt=committed, participants=(1, 2)),
-            Decide(aborted),
-            Forget((forgotten.id,)),
-            *slot_move_commands(),
-        ]
-    if version >= 9:
-        first_id = f"{NOW_MS}-00000001.1"
-        commands += [
-            Postpone(first_id, NOW_MS, failure=TaskFailure("status 401", NOW_MS, is_permanent=True)),
-            RetryTask(first_id),
-            Postpone(first_id, NOW_MS, failure=TaskFailure("status 403", NOW_MS, is_permanent=True)),
-            CancelTask(f"{NOW_MS}-00000001.0"),
-        ]
+    resolved, pending, forgotten, committed, aborted = (Attempt(b"%d" % n, 5, NOW_MS + 8) for n in range(5))
+    slotted = (make_result_key(f"{NOW_MS}-request3"), encode_callerless(CachedResult(b"3", slot=5)))
+    named = Task(TaskSpec(NOW_MS + 8, "/stock/pears/rot", b"{}", (), "rot"))
+    commands += [
+        Prepare(resolved, Commit(((pears, 0),), ((pears, b"30"),), tasks=(named,), slot=5)),
+        Resolve(resolved.id, True),
+        Prepare(pending, Commit((), ((pears, b"40"),), slot=5)),
+        Commit((), ((pears, b"50"),)),
+        Commit((), slot=5, attempt=forgotten, participants=(1,)),
+        Commit((), (), (slotted,), slot=5, attempt=committed, participants=(1, 2)),
+        Decide(aborted),
+        Forget((forgotten.id,)),
+        *slot_move_commands(),
+    ]
+    first_id = f"{NOW_MS}-00000001.1"
+    commands += [
+        Postpone(first_id, NOW_MS, failure=TaskFailure("status 401", NOW_MS, is_permanent=True)),
+        RetryTask(first_id),
+        Postpone(first_id, NOW_MS, failure=TaskFailure("status 403", NOW_MS, is_permanent=True)),
+        CancelTask(f"{NOW_MS}-00000001.0"),
+    ]
     return [msgspec.msgpack.encode(command) for command in commands]
 
 
@@ -515,7 +501,7 @@ SERVICES = {
     "etcd": ServiceSample(EtcdStore, etcd_commands, apply_etcd, describe_etcd),
     "cluster": ServiceSample(ClusterStore, cluster_commands, apply_cluster, describe_cluster),
     "objects": ServiceSample(ObjectsStore, objects_commands, apply_objects, describe_objects),
-    "consul": ServiceSample(ConsulStore, consul_commands, apply_consul, describe_consul, CONSUL_FORMAT),
+    "consul": ServiceSample(ConsulStore, consul_commands, apply_consul, describe_consul),
     "statemachine": ServiceSample(
         lambda: StateMachineStore(SHELF),
         lambda version: [SHELF.command_codec.encode(Shelf.put, ("key", sample_values()), {})],

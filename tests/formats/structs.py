@@ -5,6 +5,8 @@ Fields are passed by keyword and have distinct values, so swapping two fields of
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 
 from quorate.consensus.api import membership
@@ -900,3 +902,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     *KV_SAMPLES,
     *SESSION_SAMPLES,
 )
+
+GOLDEN_STRUCTS = Path(__file__).parent / "golden" / "structs.txt"
+"""The result of `encode_samples`, one sample per line."""
+
+
+def encode_samples() -> list[str]:
+    """Return the MessagePack encoding of each sample as a bytes literal, sorted."""
+    return sorted(repr(msgspec.msgpack.encode(sample)) for sample in SAMPLES)

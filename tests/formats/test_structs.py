@@ -1,4 +1,4 @@
-"""Tests that wire and disk formats do not depend on Python identifiers, so that renaming cannot change them."""
+"""Tests that tags and serialized fields match their Python names, and that a renaming cannot go unnoticed."""
 
 from __future__ import annotations
 
@@ -14,11 +14,7 @@ import pytest
 
 import quorate
 from quorate.node.replication.messages import OpenedEnvelope
-from tests.formats.catalog import GOLDEN
-from tests.formats.structs import SAMPLES
-
-GOLDEN_STRUCTS = GOLDEN / "structs.txt"
-"""The MessagePack encoding of each sample as a bytes literal, one per line, sorted."""
+from tests.formats.structs import GOLDEN_STRUCTS, SAMPLES, encode_samples
 
 SIMULATOR_PACKAGE = "quorate.lab.simulation."
 """Simulator structs need no sample, because they stay within one process. Those in plan and trace files do have
@@ -28,16 +24,25 @@ samples.
 NEVER_SERIALIZED = frozenset({OpenedEnvelope})
 
 
+EXTERNAL_API_PACKAGES = ("quorate.services.consul.api.", "quorate.services.consul.browse")
+"""Consul's HTTP API dictates the field names of these structs."""
+
+
+def all_structs() -> Iterator[type[msgspec.Struct]]:
+    for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
+        if not module.name.endswith(".__main__"):
+            for value in vars(importlib.import_module(module.name)).values():
+                if type(value) is type(msgspec.Struct) and value.__module__ == module.name:
+                    yield value
+
+
 def structs_that_need_a_sample() -> Iterator[type[msgspec.Struct]]:
     """Yield every tagged or array-like struct, except for abstract base classes."""
-    for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
-        if module.name.endswith(".__main__") or module.name.startswith(SIMULATOR_PACKAGE):
-            continue
-        for value in vars(importlib.import_module(module.name)).values():
-            if type(value) is type(msgspec.Struct) and value.__module__ == module.name:
-                config = value.__struct_config__
-                if config.tag is not None or (config.array_like and not value.__subclasses__()):
-                    yield value
+    for struct in all_structs():
+        config = struct.__struct_config__
+        is_serialized = config.tag is not None or (config.array_like and not struct.__subclasses__())
+        if is_serialized and not struct.__module__.startswith(SIMULATOR_PACKAGE):
+            yield struct
 
 
 def implicit_tags(source: str) -> list[str]:
@@ -56,15 +61,26 @@ def implicit_tags(source: str) -> list[str]:
 
 
 def test_samples_encode_to_the_golden_bytes() -> None:
-    encoded = sorted(repr(msgspec.msgpack.encode(sample)) for sample in SAMPLES)
-    assert encoded == GOLDEN_STRUCTS.read_text().splitlines(), (
-        "a tag, a field order or a serialized field name changed. To rename a field, keep its serialized name with "
-        '`msgspec.field(name=...)`. Otherwise, see "Changing a format" in docs/internals/formats.md'
+    assert encode_samples() == GOLDEN_STRUCTS.read_text().splitlines(), (
+        'a tag, a field order or a serialized field name changed. See "Changing a format" in docs/internals/formats.md'
     )
 
 
 def test_every_serialized_struct_has_a_sample() -> None:
     assert set(structs_that_need_a_sample()) - {type(sample) for sample in SAMPLES} == NEVER_SERIALIZED
+
+
+def test_text_tags_equal_class_names() -> None:
+    """A consensus message also has its protocol as a prefix, because all protocols share one connection."""
+    for struct in all_structs():
+        if isinstance(tag := struct.__struct_config__.tag, str):
+            assert re.sub(r"^(raft|paxos|zab)\.", "", tag) == struct.__name__, struct
+
+
+def test_serialized_field_names_equal_attribute_names() -> None:
+    for struct in all_structs():
+        if not struct.__module__.startswith(EXTERNAL_API_PACKAGES):
+            assert struct.__struct_encode_fields__ == struct.__struct_fields__, struct
 
 
 def test_no_tag_is_derived_from_a_class_name() -> None:

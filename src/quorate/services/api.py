@@ -805,7 +805,7 @@ class ClusterAdmin(Protocol):
     async def apply_changes(self, changes: MembershipChanges) -> None:
         """Check all changes, make them one at a time, and wait until every group has adopted them.
 
-        The version increases even if there are no changes. The cluster must have adopted format 6.
+        The version increases even if there are no changes.
 
         Raises:
             ClusterChangeError: Nothing was changed, unless the code is `UNKNOWN`.

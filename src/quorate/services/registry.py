@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
-from quorate.common.runtime.format_version import CONSUL_FORMAT
 from quorate.services.config import ServiceConfig, ServiceContext
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.etcd.common.config import EtcdConfig
@@ -140,7 +139,6 @@ _SPECS: Final = (
         module="quorate.services.consul.service",
         config_type=ConsulConfig,
         restore_effect="every result has a new index, so a blocking query that resumes returns at once",
-        first_format=CONSUL_FORMAT,
         extra_listeners=(ListenerSpec("dns", "DNS", 8600, uses_udp=True),),
     ),
 )

@@ -146,21 +146,18 @@ class Server:
         """The address for Consul clients, as "127.0.0.1:PORT".
 
         Raises:
-            NodeStopped: The server has not been started, or its data directory was created without the Consul API.
+            NodeStopped: The server has not been started.
         """
-        return self._consul_address("consul")
+        return _bound_address(self._ports["consul"])
 
     @property
     def dns(self) -> str:
         """The address for DNS queries about Consul services, over UDP and TCP, as "127.0.0.1:PORT".
 
         Raises:
-            NodeStopped: The server has not been started, or its data directory was created without the Consul API.
+            NodeStopped: The server has not been started.
         """
-        return self._consul_address("dns")
-
-    def _consul_address(self, listener: str) -> str:
-        return _bound_address(self._ports[listener])
+        return _bound_address(self._ports["dns"])
 
     @property
     def objects(self) -> str:

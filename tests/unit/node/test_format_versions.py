@@ -21,7 +21,7 @@ FORMATS = {
     "quorate.consensus.zab.hard_state._VERSION": "the ZAB hard state in the WAL has format 1",
     "quorate.storage.snapshots.FORMAT_VERSION": r"snapshots/0-.*\.snapshot has format 1",
     "quorate.services.zookeeper.store.snapshot.READABLE_VERSIONS": "the ZooKeeper snapshot has format 3",
-    "quorate.services.membership.store._FORMAT": "the list of members has format 1",
+    "quorate.services.membership.store._FORMAT": "the list of members has format 2",
 }
 """Maps each constant that declares a supported format to the error that is expected when the constant is changed."""
 

@@ -30,6 +30,7 @@ from pathlib import Path
 
 from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FILE
 from quorate.cli.common.errors import CliError
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import (
     MAX_MEMBERS,
     NodeConfig,
@@ -76,6 +77,22 @@ class ClusterMetadata:
     @property
     def current_services(self) -> tuple[str, ...]:
         return self.enabled or self.services
+
+
+def check_data_format(path: Path) -> None:
+    """Raise `CliError` if this release cannot read the data of a node. Call this before writing to the directory."""
+    from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, check_identity_format
+
+    for node in range(MAX_MEMBERS):
+        data_dir = node_directory(path, node) / "data"
+        try:
+            with contextlib.suppress(OSError):  # The node itself handles a missing or unreadable file.
+                check_identity_format((data_dir / IDENTITY_FILE_NAME).read_bytes())
+        except UnknownFormatError as error:
+            raise CliError(
+                f"{data_dir}: {error}. To start a new cluster, choose another directory with --data, or delete the "
+                "data with --fresh."
+            ) from error
 
 
 @contextlib.contextmanager

@@ -20,6 +20,7 @@ from click.core import ParameterSource
 
 from quorate.cli.common.cluster_dir import (
     ClusterMetadata,
+    check_data_format,
     load_classes,
     locked_directory,
     open_cluster,
@@ -173,6 +174,8 @@ def serve(
     )
     # Check the settings first, so that a mistake in them does not leave the data deleted by --fresh.
     build_node_config(data, ClusterMetadata("check", 1, "raft", SERVICES), ports, 0, settings)
+    if not fresh:
+        check_data_format(data)
     with locked_directory(data):
         if fresh:
             # Check the ports first, so that the data of nodes that are still running is not deleted.

@@ -10,7 +10,13 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.common.cluster_dir import ClusterMetadata, locked_directory, open_cluster, remove_cluster
+from quorate.cli.common.cluster_dir import (
+    ClusterMetadata,
+    check_data_format,
+    locked_directory,
+    open_cluster,
+    remove_cluster,
+)
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.ports import BasePorts, check_ports
@@ -164,6 +170,8 @@ def up(
         check_ports(base_ports((*metadata.services, *metadata.enabled)), metadata.nodes)
         build_node_config(data, metadata, ports, 0, settings)
 
+    if not fresh:
+        check_data_format(data)
     with locked_directory(data):
         if fresh:
             # Check the ports first, so that the data of nodes that are still running is not deleted.

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import NodeHealth
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
@@ -110,12 +109,11 @@ class ShardOperations:
 
 
 async def _wait_until_started(frontend: ClusterFrontend) -> None:
-    """Give a cluster that has just been started a moment to elect a leader, adopt its format and list its groups."""
+    """Give a cluster that has just been started a moment to elect a leader and list its groups."""
     loop, store = asyncio.get_running_loop(), frontend.store
     deadline_s = loop.time() + START_TIMEOUT_S
     while loop.time() < deadline_s and not (  # noqa: ASYNC110
         frontend.leadership.leader is not None
-        and frontend.group.format() >= SHARDING_FORMAT
         and store.directory.version
         and not (store.version == 1 and store.pending_groups())
     ):

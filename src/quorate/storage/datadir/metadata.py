@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from typing import Final, Self
 
@@ -353,6 +354,12 @@ def read_identity(disk: Disk, path: str) -> Identity:
     Raises `CorruptIdentityError`, `UnknownFormatError` or `OSError`.
     """
     return Identity(disk, _decode(disk.read(path)))
+
+
+def check_identity_format(data: bytes) -> None:
+    """Raise `UnknownFormatError` if the content of an identity file is intact, but this release cannot read it."""
+    with suppress(CorruptIdentityError):
+        _decode(data)
 
 
 def _with_format(record: _IdentityRecord, format: int) -> _IdentityRecord:

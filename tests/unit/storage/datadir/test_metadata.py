@@ -201,7 +201,7 @@ def test_unsupported_format_error_names_versions_and_remedy(version: int, advice
 def test_bit_flip_in_format_number_is_reported_as_corruption() -> None:
     disk = SimulatedDisk()
     Identity.open(disk, "paris", 3, INCARNATION, "raft")
-    offset = disk.read(IDENTITY_FILE_NAME).index(b'"format": ') + len(b'"format": ')
+    offset = disk.read(IDENTITY_FILE_NAME).index(b'"format": ') + len(b'"format": 1')
     disk.flip_bit(IDENTITY_FILE_NAME, 8 * offset)
     with pytest.raises(CorruptIdentityError, match="checksum"):
         Identity.load(disk)

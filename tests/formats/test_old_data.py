@@ -1,0 +1,127 @@
+"""Tests that data and peers of a format that is no longer supported are refused, and that no file changes.
+
+`format_9.tar.gz` holds a one-node directory of `quorate up` and its backup, as the last build of format 9 wrote them.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+
+import quorate
+from quorate.cli.common.cluster_dir import locked_directory, remove_cluster
+from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.net.peer.handshake import parse_probe_reply
+from quorate.net.peer.handshake_messages import HandshakeError
+from quorate.net.peer.shared_secret_auth import ServerAuthenticator, SharedSecret
+from quorate.node.replication.messages import Payload, PayloadCodec
+from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
+from tests.support.net.socket_peers import free_ports
+
+DATA = "up/node-0/data"
+REFUSAL = r"has format \d, but Quorate .* Nothing was changed: use the older release that wrote it"
+
+
+class Counter(quorate.StateMachine):
+    """A minimal state machine."""
+
+    value: int = 0
+
+    @quorate.command
+    def add(self) -> None:
+        self.value += 1
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Path:
+    """Return a directory with the old data, and with the other files that the commands need."""
+    with tarfile.open(Path(__file__).with_name("format_9.tar.gz")) as archive:
+        for member in archive:
+            if (file := archive.extractfile(member)) is not None:
+                (tmp_path / member.name).parent.mkdir(0o700, parents=True, exist_ok=True)
+                (tmp_path / member.name).write_bytes(file.read())
+    peer, admin, etcd = (f'"127.0.0.1:{port}"' for port in free_ports(3))
+    (tmp_path / "node.toml").write_text(
+        f'cluster = "old"\nnode = 0\ndata = "{DATA}"\nservices = ["etcd"]\n[members]\n0 = {peer}\n'
+        f"[listen]\npeer = {peer}\nadmin = {admin}\netcd = {etcd}\n"
+    )
+    (tmp_path / "app.py").write_text("import quorate\nclass Counter(quorate.Object):\n    value: int = 0\n")
+    return tmp_path
+
+
+def contents_of(directory: Path) -> dict[Path, bytes | None]:
+    paths = (path for path in directory.rglob("*") if "__pycache__" not in path.parts)
+    return {path: path.read_bytes() if path.is_file() else None for path in paths}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "command",
+    [
+        "up --data up",
+        "serve app.py --data up",
+        "node --config node.toml",
+        f"wal inspect {DATA}",
+        f"recover --yes --data {DATA}",
+        "recover --yes --from-backup backup.quorate --data new --node 0 --peer 127.0.0.1:1",
+        "snapshot inspect backup.quorate",
+        "snapshot restore backup.quorate --data new --node 0 --peer 127.0.0.1:1",
+    ],
+)
+def test_command_refuses_old_data_and_changes_nothing(old: Path, command: str) -> None:
+    before = contents_of(old)
+    result = subprocess.run(
+        [sys.executable, "-m", "quorate", *command.split()],
+        cwd=old,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert result.returncode and re.search(REFUSAL, result.stderr) and "Traceback" not in result.stderr, result.stderr
+    assert contents_of(old) == before
+
+
+def test_embedded_nodes_refuse_old_data_and_change_nothing(old: Path) -> None:
+    before, members = contents_of(old), {0: f"127.0.0.1:{free_ports(1)[0]}"}
+    with (
+        pytest.raises(quorate.CannotStart, match=REFUSAL),
+        quorate.Replicated(Counter, node=0, members=members, data_dir=old / DATA),
+    ):
+        pass
+    with pytest.raises(quorate.CannotStart, match=REFUSAL), quorate.Server(old / DATA):
+        pass
+    assert contents_of(old) == before
+
+
+def test_fresh_deletes_an_old_cluster(old: Path) -> None:
+    with locked_directory(old / "up"):
+        remove_cluster(old / "up")
+    assert not (old / DATA).exists()
+
+
+def test_old_log_entry_is_refused() -> None:
+    codec = PayloadCodec()
+    with pytest.raises(UnknownFormatError, match=REFUSAL):
+        codec.decode(codec.encode(Payload(0, [], 9)))
+
+
+def test_old_peer_is_reported_as_incompatible() -> None:
+    """Format 9 had other tags. The error must not blame the secret, or claim that the peer is not Quorate."""
+    handshake = FakePeerAdmission(identity(1)).handshake
+    incompatible, encode = "it runs an incompatible release of Quorate", msgspec.msgpack.encode
+    with pytest.raises(HandshakeError, match=incompatible):
+        handshake.accept(encode({"type": "hello", "wire_version": 4}))
+    with pytest.raises(HandshakeError, match=incompatible):
+        ServerAuthenticator(SharedSecret(b"secret", Random(0)), 1).on_frame(encode({"type": "opening"}))
+    with pytest.raises(HandshakeError, match=incompatible):
+        handshake.verify_reply(0, encode({"type": "unwelcome"}))
+    with pytest.raises(HandshakeError, match=incompatible):
+        parse_probe_reply(encode({"type": "unwelcome"}))
