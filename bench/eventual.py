@@ -38,7 +38,6 @@ from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, QuorateNodes, exi
 from harness.eventual_data import preload_counters
 from harness.peer_proxy import PeerProxy
 from objects import WARMUP_S, objects_mode
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 
 NODES = range(3)
 DELAY_MS = 50
@@ -138,7 +137,7 @@ def start_cluster(*, is_proxied: bool = False) -> Iterator[tuple[QuorateNodes, P
     with tempfile.TemporaryDirectory(prefix="quorate-eventual-") as directory:
         nodes = QuorateNodes(Path(directory), len(NODES), "objects", objects_mode, lambda _: settings, is_proxied)
         with PeerProxy(nodes.proxy_routes if is_proxied else {}) as proxy, nodes:
-            wait_until(lambda: all(status(nodes, n)["format"] >= EVENTUAL_FORMAT for n in NODES), "the cluster forms")
+            wait_until(lambda: all(status(nodes, n)["state"] == "member" for n in NODES), "the cluster forms")
             yield nodes, proxy
 
 

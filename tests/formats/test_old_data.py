@@ -61,6 +61,7 @@ def contents_of(directory: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in paths}
 
 
+@pytest.mark.integration
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "command",

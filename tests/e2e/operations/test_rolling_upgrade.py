@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.common.runtime.format_version import CONSUL_FORMAT, NEWEST
+from quorate.common.runtime.format_version import NEWEST
 from quorate.node.main import EXIT_BAD_CONFIG
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
 from tests.support.e2e.cluster import quorate as run_quorate
@@ -26,11 +26,9 @@ pytestmark = pytest.mark.processes
 
 NEXT = NEWEST + 1
 CHANGES = {
-    "runtime/format_version.py": {
-        f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}",
-        # The Consul service stands in for a service that the next release adds.
-        f"CONSUL_FORMAT: Final = {CONSUL_FORMAT}": f"CONSUL_FORMAT: Final = {NEXT}",
-    },
+    "common/runtime/format_version.py": {f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}"},
+    # The Consul service stands in for a service that the next release adds.
+    "services/registry.py": {'name="consul",': f'name="consul", first_format={NEXT},'},
     "services/zookeeper/store/store.py": {
         # From the next format on, the store's time has a resolution of one second, which clients see in each znode's
         # Stat.

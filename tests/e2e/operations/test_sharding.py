@@ -1,14 +1,9 @@
-"""Tests a sharded cluster of real processes under bank transfers, while nodes fail and the topology changes.
-
-The upgrade test needs a release from before sharding. Set QUORATE_PREVIOUS_SOURCE to the `src` directory of one.
-"""
+"""Tests a sharded cluster of real processes under bank transfers, while nodes fail and the topology changes."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
-import signal
 import threading
 import time
 from collections import Counter
@@ -19,7 +14,6 @@ from random import Random
 import pytest
 
 import quorate
-from quorate.common.runtime.format_version import SHARDING_FORMAT
 from quorate.objects.protocol.slots import key_slot
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
@@ -38,11 +32,8 @@ def urls_of(cluster: Cluster) -> list[str]:
     return [f"http://{node.config.listen['objects']}" for node in cluster.nodes if node.is_running()]
 
 
-def start_cluster(make_cluster: MakeCluster, nodes: int, source: Path | None = None) -> Cluster:
-    cluster = make_cluster(nodes, SETTINGS, services=["objects"])
-    for node in cluster.nodes:
-        node.source = source
-    return cluster.start()
+def start_cluster(make_cluster: MakeCluster, nodes: int) -> Cluster:
+    return make_cluster(nodes, SETTINGS, services=["objects"]).start()
 
 
 def read_balances(cluster: Cluster) -> dict[str, int]:
@@ -208,29 +199,3 @@ def test_other_shards_keep_serving_when_one_loses_its_quorum(make_cluster: MakeC
         cluster.start_node(node)
     change(cluster, "shard", "reshard", "--shards", "4")
     assert read_balances(cluster) == {healthy_key: -5, broken_key: 5}
-
-
-def test_cluster_can_be_resharded_after_a_rolling_upgrade_under_load(make_cluster: MakeCluster) -> None:
-    if not (previous := os.environ.get("QUORATE_PREVIOUS_SOURCE")):
-        pytest.skip("set QUORATE_PREVIOUS_SOURCE to the src directory of a release from before sharding")
-    cluster = start_cluster(make_cluster, 3, Path(previous))
-    transfers = Transfers(cluster)
-
-    def restart(node: Node, source: Path | None) -> None:
-        assert node.stop(signal.SIGTERM) == 0
-        node.source = source
-        cluster.start_node(node)
-        wait_until_healthy(cluster)
-
-    first, second, third = cluster.nodes
-    with running(transfers.run):
-        transfers.during("upgrade", lambda: restart(first, None))
-        transfers.during("upgrade", lambda: restart(second, None))
-        assert "release" in fail(cluster.command("shard", "reshard", "--shards", "4"))
-        transfers.during("rollback", lambda: restart(second, Path(previous)))
-        transfers.during("upgrade", lambda: restart(second, None))
-        transfers.during("upgrade", lambda: restart(third, None))
-        eventually(lambda: third.require_status().raw["format"] >= SHARDING_FORMAT, "the cluster adopts the format")
-        transfers.during("reshard", lambda: change(cluster, "shard", "reshard", "--shards", "4"))
-    transfers.check(cluster)
-    assert len(shard_list(cluster)["shards"]) == 4

@@ -10,7 +10,6 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-from quorate.common.runtime.format_version import EVENTUAL_FORMAT
 from tests.support.e2e import cart
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -64,10 +63,6 @@ def start_nodes(cluster: Cluster, *nodes: Node) -> None:
 
 def start_cluster(make_cluster: MakeCluster, nodes: int = 3, code: Path = CODE, **settings: Any) -> Cluster:
     cluster = make_cluster(nodes, {"objects": {"code": str(code)}, **settings}, services=["objects"]).start()
-    eventually(
-        lambda: all(node.require_status().raw["format"] >= EVENTUAL_FORMAT for node in cluster.nodes),
-        "every node has adopted the format",
-    )
     return cluster
 
 

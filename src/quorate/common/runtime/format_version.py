@@ -20,30 +20,6 @@ OLDEST: Final = 10
 NEWEST: Final = 10
 """Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
-DIRECTORY_FORMAT: Final = 5
-"""The format that introduced the group directory."""
-
-ZOOKEEPER_ACL_FORMAT: Final = 6
-"""The format from which ZooKeeper's ACLs are enforced, and that added TTL nodes, quotas and reconfiguration."""
-
-APPLIED_INDEX_FORMAT: Final = 6
-"""The format from which the WAL records how far each service's log has been applied."""
-
-SHARDING_FORMAT: Final = 7
-"""The format that added shards, cross-shard transactions and node labels."""
-
-EVENTUAL_FORMAT: Final = 8
-"""The format that added eventually consistent objects."""
-
-CONSUL_FORMAT: Final = 8
-"""The format that added the Consul service."""
-
-DEAD_LETTER_FORMAT: Final = 9
-"""The format from which a task that fails permanently is kept as a dead letter."""
-
-ZNODE_EDIT_FORMAT: Final = 9
-"""The format that added the console's znode edit, which is conditional on a zxid."""
-
 
 class UnknownFormatError(Exception):
     """Data is intact but has a format version that this release of Quorate cannot read.

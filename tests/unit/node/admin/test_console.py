@@ -14,7 +14,10 @@ import pytest
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.http1.messages import Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
+from quorate.node.monitoring import event_log
 from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
+from quorate.node.monitoring.metrics import TRANSFER_REASONS
+from quorate.node.monitoring.stall_detector import StallCause
 from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
@@ -265,6 +268,17 @@ def test_translations_have_the_same_keys_and_placeholders() -> None:
 
     assert {key: placeholders(text) for key, text in english.items()} == {
         key: placeholders(text) for key, text in chinese.items()
+    }
+
+
+def test_every_event_and_reason_has_a_translation() -> None:
+    constants = vars(event_log).items()
+    kinds = {value for name, value in constants if name.startswith("EVENT_")}
+    assert load_translations("en").keys() >= {
+        *(f"event.{kind}" for kind in kinds - {event_log.EVENT_STALL, EVENT_LEADERSHIP_TRANSFERRED}),
+        *(f"event.{event_log.EVENT_STALL}.{cause.value}" for cause in StallCause),
+        *(f"election.{value}" for name, value in constants if name.startswith("REASON_")),
+        *(f"reason.{reason}" for reason in TRANSFER_REASONS),
     }
 
 
