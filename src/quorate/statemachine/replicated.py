@@ -11,11 +11,11 @@ import os
 import random
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType, TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.replica import Leadership, Role
@@ -44,10 +44,9 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.security.context import SecurityContext
-from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, Service
+from quorate.services.api import ConsistencyLevel, FrontendConfig, Group, ReadInfo, ReadOptions, Service
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.frontend import InProcessFrontend
-from quorate.statemachine.reader import Consistency, StateMachineReader
 from quorate.statemachine.store import MachineDefinition, StateMachineStore, run_query
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.posix import PosixDisk
@@ -69,6 +68,65 @@ READ_RETRY_INTERVAL_S: Final = 0.05
 MAX_SEGMENT_BYTES: Final = 16 << 20
 _STARTUP_ERRORS: Final = (*CORRUPTION_ERRORS, IdentityMismatchError, UnknownFormatError, WalSyncError, OSError)
 _NO_LEADER: Final = Leadership(Role.FOLLOWER, None, 0)
+
+
+Consistency: TypeAlias = Literal["strong", "session", "eventual"]
+
+
+class StateMachineReader(Generic[M]):
+    """Queries one node's replica of a `StateMachine` at a fixed consistency level, and tracks a session token.
+
+    Create one with `AsyncReplicated.reader`. See docs/guides/read-consistency.md for the levels.
+
+    Example:
+        ```python
+        reader = stock.reader(max_age=2.0)
+        count = await reader.query(Stock.count, "apples")
+        print(count, reader.age)
+        ```
+    """
+
+    def __init__(
+        self,
+        read: Callable[[ReadOptions], Awaitable[tuple[M, ReadInfo]]],
+        consistency: Consistency,
+        max_age: float | None,
+        token: int,
+    ) -> None:
+        """Initialize the reader. Raises `ValueError` for an unknown consistency level."""
+        self._read: Final = read
+        self._level: Final = ConsistencyLevel(consistency) if max_age is None else ConsistencyLevel.BOUNDED
+        self._max_age_ms: Final = int((max_age or 0.0) * 1000)
+        self.token = token
+        """The session token. Pass it to a reader on another node to see at least the state that this reader has
+        seen.
+        """
+        self.age: float | None = None
+        """The maximum staleness of the last result in seconds, or `None` if it is unknown.
+
+        The result includes every command that completed on any node at least this long before the query.
+        """
+
+    async def query(self, function: Callable[Concatenate[M, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a read-only function on the node's state machine, at this reader's consistency level.
+
+        Args:
+            function: A read-only method, or any function that takes the state machine as its first argument.
+            *args: Positional arguments for `function`.
+            **kwargs: Keyword arguments for `function`.
+
+        Returns:
+            A deep copy of the function's result.
+
+        Raises:
+            Refused: The consistency level could not be satisfied in time.
+            InvalidCommand: The function called a command.
+            NodeStopped: The node is not running.
+        """
+        machine, read_info = await self._read(ReadOptions(self._level, self._max_age_ms, self.token))
+        self.token = max(self.token, read_info.token)
+        self.age = None if read_info.age_ms is None else read_info.age_ms / 1000
+        return run_query(machine, function, *args, **kwargs)  # type: ignore[no-any-return]
 
 
 class AsyncReplicated(Generic[M]):

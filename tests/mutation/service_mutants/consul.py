@@ -14,7 +14,7 @@ _KV_API: Final = "quorate.services.consul.api.kv"
 _LIVENESS: Final = "quorate.services.consul.agent.liveness"
 _SESSION_TIMERS: Final = "quorate.services.consul.session_timers"
 _SESSIONS: Final = "quorate.services.consul.store.sessions"
-_TOMBSTONES: Final = "quorate.services.consul.store.tombstones"
+_KV_ROWS: Final = "quorate.services.consul.store.kv_rows"
 _TXN: Final = "quorate.services.consul.store.txn"
 
 
@@ -93,7 +93,7 @@ MUTANTS: Final = (
     _mutant(
         "tombstone_dropped_without_floor",
         "Index order: dropping the oldest tombstone lowers the index of its key",
-        Change(_TOMBSTONES, "self.raise_floor(state, state.index_of(oldest[-1]))", "pass"),
+        Change(_KV_ROWS, "self.raise_floor(state, state.index_of(oldest[-1]))", "pass"),
     ),
     _mutant(
         "prefix_query_sleeps_through_creation",

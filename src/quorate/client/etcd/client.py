@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -32,9 +33,8 @@ from quorate.client.etcd.errors import (
     not_executed_error,
     should_fail_over,
 )
-from quorate.client.etcd.keepalive import KeepAliveStream
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
-from quorate.net.grpc.client.channel import Channel
+from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError, NotSentError
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
@@ -44,6 +44,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     DeleteRangeResponse,
     LeaseGrantRequest,
     LeaseGrantResponse,
+    LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
     LeaseLeasesRequest,
     LeaseLeasesResponse,
@@ -84,6 +85,68 @@ READ_RETRY_DELAY_S: Final = 0.02
 RETRY_BUDGET_RATIO: Final = 0.9
 """Retries stop after this fraction of the timeout. A later retry could time out and make a known outcome unknown."""
 NOT_TRIED: Final = "no connection has been attempted yet"
+
+KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
+
+
+class KeepAliveStream:
+    """Sends all of an etcd client's lease keep-alives on one gRPC stream, and matches responses to their callers."""
+
+    def __init__(self) -> None:
+        self._pending: dict[int, deque[asyncio.Future[LeaseKeepAliveResponse]]] = {}
+        """Pending keep-alives by lease ID. The server responds to those of one lease in order."""
+        self._stream: ClientStream | None = None
+        self._has_requests = asyncio.Event()
+
+    async def send(self, lease: int) -> LeaseKeepAliveResponse:
+        """Send one keep-alive and return the response, whose TTL is 0 if the lease does not exist.
+
+        Raises:
+            OutcomeUnknown: The stream ended before the response arrived.
+        """
+        future: asyncio.Future[LeaseKeepAliveResponse] = asyncio.get_running_loop().create_future()
+        self._pending.setdefault(lease, deque()).append(future)
+        self._has_requests.set()
+        self._send(lease)
+        # A cancelled future stays in the queue, so that its response is not given to the next caller.
+        return await future
+
+    def _send(self, lease: int) -> None:
+        if self._stream is not None:
+            self._stream.send(LeaseKeepAliveRequest(ID=lease).SerializeToString())
+
+    async def serve(self, channel: Channel) -> None:
+        """Open the stream once there is a keep-alive to send, and run it until it ends. Raises `GrpcError`."""
+        await self._has_requests.wait()
+        self._stream = channel.stream(KEEP_ALIVE_PATH, REQUIRE_LEADER)
+        try:
+            for lease, futures in self._pending.items():
+                for _ in futures:
+                    self._send(lease)
+            async for message in self._stream:
+                self._on_response(LeaseKeepAliveResponse.FromString(message))
+        finally:
+            self._stream.cancel()
+            self._stream = None
+            for lease in list(self._pending):
+                self._fail_pending(lease)
+            # Nothing is resent. The callers were notified that their keep-alives may have been lost.
+            self._has_requests.clear()
+
+    def _on_response(self, response: LeaseKeepAliveResponse) -> None:
+        futures = self._pending.get(response.ID)
+        if not futures:
+            return
+        future = futures.popleft()
+        if not futures:
+            del self._pending[response.ID]
+        if not future.done():
+            future.set_result(response)
+
+    def _fail_pending(self, lease: int) -> None:
+        for future in self._pending.pop(lease, ()):
+            if not future.done():
+                future.set_exception(OutcomeUnknown(f"keep-alive of lease {lease:x}: the connection was lost"))
 
 
 class _Connection:

@@ -45,7 +45,7 @@ means a non-voting member.
 3. `hard_state` encodes the promise and the ballots under which values were accepted.
 4. `slots` is the in-memory log, which may have gaps.
 5. `state` is the acceptor and learner. `PaxosState.send` decides which messages must wait for the disk.
-6. `follower`, `candidate` and `leader` implement the roles, and `progress` tracks the slots of one peer.
+6. `follower`, `candidate` and `leader` implement the roles.
 7. `replica` dispatches messages and performs all role transitions. A role never replaces itself.
 
 These classes extend those in `quorate.consensus.common`. See `base_leader` for heartbeats, reads, flow control,

@@ -18,7 +18,7 @@ import enum
 from collections import deque
 
 from quorate.common.runtime.token_bucket import TokenBucket
-from quorate.net.http2 import frames, settings
+from quorate.net.http2 import frames
 from quorate.net.http2.errors import ErrorCode, ProtocolError
 from quorate.net.http2.events import (
     CompleteResponseReceived,
@@ -93,7 +93,7 @@ class Http2Connection:
         self._is_server = role is Role.SERVER
         self._limits = limits
         self._sender = FrameSender()
-        self._sender.chunks.append(settings.encode_preface(limits, self._is_server))
+        self._sender.chunks.append(_encode_preface(limits, self._is_server))
         self.coalesce_responses = False
         """Client only: emit a single `CompleteResponseReceived` if the request is complete and all response frames
         arrive together.
@@ -649,7 +649,7 @@ class Http2Connection:
                 raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
             self._events.append(SettingsAcknowledged())
             return
-        values = settings.parse_settings(payload, self._is_server)
+        values = _parse_settings(payload, self._is_server)
         sender = self._sender
         self._max_peer_streams = values.get(frames.SETTINGS_MAX_CONCURRENT_STREAMS, self._max_peer_streams)
         if frames.SETTINGS_MAX_FRAME_SIZE in values:
@@ -748,3 +748,42 @@ def _parse_uint32(payload: bytes) -> int:
     if len(payload) != 4:
         raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"frame payload has {len(payload)} bytes, expected 4")
     return int.from_bytes(payload, "big")
+
+
+def _encode_preface(limits: Http2Limits, is_server: bool) -> bytes:
+    """Return an endpoint's first bytes: the client preface if applicable, SETTINGS and the connection WINDOW_UPDATE."""
+    values = [
+        (frames.SETTINGS_INITIAL_WINDOW_SIZE, limits.stream_window_bytes),
+        (frames.SETTINGS_MAX_FRAME_SIZE, limits.max_frame_bytes),
+        (frames.SETTINGS_MAX_HEADER_LIST_SIZE, limits.max_header_list_bytes),
+    ]
+    if is_server:
+        values.append((frames.SETTINGS_MAX_CONCURRENT_STREAMS, limits.max_streams))
+    else:
+        values.append((frames.SETTINGS_ENABLE_PUSH, 0))
+    output = frames.settings(values) if is_server else frames.PREFACE + frames.settings(values)
+    increment = limits.connection_window_bytes - frames.DEFAULT_WINDOW_BYTES
+    return output + frames.window_update(0, increment) if increment else output
+
+
+def _parse_settings(payload: bytes, is_server: bool) -> dict[int, int]:
+    """Return the last value of each setting in a SETTINGS payload. Raise `ProtocolError` if one is invalid.
+
+    Only the last value is observable, and applying each would let one frame resize all windows 2,730 times. Unknown
+    settings are included, and callers ignore them.
+    """
+    if len(payload) % frames.SETTING.size:
+        raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS payload length is not a multiple of 6")
+    values: dict[int, int] = {}
+    for identifier, value in frames.SETTING.iter_unpack(payload):
+        if identifier == frames.SETTINGS_ENABLE_PUSH and value > (1 if is_server else 0):
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_ENABLE_PUSH")
+        if identifier == frames.SETTINGS_INITIAL_WINDOW_SIZE and value > frames.MAX_WINDOW_BYTES:
+            raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "bad SETTINGS_INITIAL_WINDOW_SIZE")
+        if (
+            identifier == frames.SETTINGS_MAX_FRAME_SIZE
+            and not frames.DEFAULT_FRAME_BYTES <= value <= frames.MAX_FRAME_BYTES
+        ):
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "bad SETTINGS_MAX_FRAME_SIZE")
+        values[identifier] = value
+    return values

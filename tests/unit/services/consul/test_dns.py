@@ -18,9 +18,8 @@ from quorate.common.runtime.scheduler import Scheduler
 from quorate.common.runtime.steps import run_to_completion
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, DnsServer
+from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, DnsServer, Route
 from quorate.services.consul.dns.service import DnsService
-from quorate.services.consul.dns.udp_socket import Route
 from quorate.services.consul.store.catalog import Register
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
 from tests.support.consul_cluster import Cluster

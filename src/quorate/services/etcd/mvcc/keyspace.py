@@ -9,12 +9,13 @@ Two sorted sets order the keys: one for live keys, and one for deleted keys that
 current revision therefore never visits deleted keys.
 
 A very large deletion updates the history and the sorted sets immediately, but updates the index later (see
-`lazy_delete`).
+`LazyDelete`).
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final, TypeVar
@@ -22,10 +23,8 @@ from zlib import crc32
 
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, tombstone
-from quorate.services.etcd.mvcc.lazy_delete import LazyDelete
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES, Lease, WritePermission
 from quorate.services.etcd.mvcc.revision_log import RevisionLog
-from quorate.services.etcd.mvcc.size_accounting import SizeTracker
 
 SHARD_COUNT: Final = 256
 _SHARD_MASK: Final = SHARD_COUNT - 1
@@ -36,6 +35,119 @@ _MAX_CACHED_WRITERS: Final = 16
 """Limits the size of each lease's cache of permission checks."""
 _V = TypeVar("_V")
 _mod_revision: Final = attrgetter("mod_revision")
+
+
+class SizeTracker:
+    """Tracks the etcd store's size for the quota, and the bytes that a compaction at each revision would reclaim.
+
+    Each change determines which bytes a compaction can later reclaim. A put or deletion makes the key's previous
+    version reclaimable, and a deletion also makes its own tombstone reclaimable. A running total per revision therefore
+    gives the bytes that a compaction at that revision reclaims.
+
+    Tombstones of the compacted revision itself stay in memory until the next compaction, but no longer count. This
+    ensures that a client that deletes every key and then compacts has space for its next put.
+    """
+
+    __slots__ = ("_base_revision", "_reclaimable_by_revision", "_reclaimed_bytes", "reclaimable_bytes", "total_bytes")
+
+    def __init__(self, revision: int) -> None:
+        self.total_bytes = 0
+        """The size of all leases and all versions that have not been compacted."""
+        self.reclaimable_bytes = 0
+        """The cumulative size of all versions that were ever superseded or deleted."""
+        self._reclaimed_bytes = 0
+        """The part of `reclaimable_bytes` that compactions have already subtracted from the total."""
+        self._base_revision = revision + 1
+        """The revision of the first entry in `_reclaimable_by_revision`."""
+        self._reclaimable_by_revision = array("q")
+        """The value of `reclaimable_bytes` at the end of each revision since the last compaction."""
+
+    def add(self, added_bytes: int, reclaimable_bytes: int) -> None:
+        """Record a change that adds `added_bytes` and lets a compaction at its revision reclaim `reclaimable_bytes`."""
+        self.total_bytes += added_bytes
+        self.reclaimable_bytes += reclaimable_bytes
+
+    def add_reclaimable_at(self, revision: int, reclaimable_bytes: int) -> None:
+        """Add bytes that became reclaimable at an earlier `revision`, which must not be compacted yet."""
+        self.reclaimable_bytes += reclaimable_bytes
+        for index in range(revision - self._base_revision, len(self._reclaimable_by_revision)):
+            self._reclaimable_by_revision[index] += reclaimable_bytes
+
+    def end_revision(self) -> None:
+        """Record that the current revision has no more changes."""
+        self._reclaimable_by_revision.append(self.reclaimable_bytes)
+
+    def end_revisions(self, reclaimable_totals: list[int]) -> None:
+        """End several revisions, given the value of `reclaimable_bytes` at the end of each."""
+        self._reclaimable_by_revision.extend(reclaimable_totals)
+
+    def skip_to(self, revision: int) -> None:
+        """Continue at a later revision. Every revision so far must be compacted."""
+        assert not self._reclaimable_by_revision
+        self._base_revision = revision + 1
+
+    def compact(self, revision: int) -> None:
+        """Subtract the bytes that a compaction at `revision` reclaims from the total."""
+        revision_count = revision - self._base_revision + 1
+        if revision_count <= 0:
+            return
+        reclaimed_bytes = self._reclaimable_by_revision[revision_count - 1]
+        self.total_bytes -= reclaimed_bytes - self._reclaimed_bytes
+        self._reclaimed_bytes = reclaimed_bytes
+        self._base_revision += revision_count
+        del self._reclaimable_by_revision[:revision_count]
+
+
+class LazyDelete:
+    """The sorted keys and tombstones of one large deletion that have yet to be applied to the key index.
+
+    Updating the index is most of the cost of a deletion, because it touches two dicts per key. A lazy deletion
+    immediately updates only the sorted key sets, the history and the sizes. Deleting 100,000 keys therefore delays
+    later writes by only tens of milliseconds, and the index catches up while other requests are served. Until it has,
+    every index lookup also checks the pending deletions.
+
+    The progress of the index is not observable, so it may differ between replicas.
+    """
+
+    __slots__ = ("_cursor", "_flushed_early", "_keys", "_tombstones", "deleted_value_bytes", "revision")
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+        self.deleted_value_bytes = 0
+        """Total size of the deleted values, for the keys that have been applied to the index so far."""
+        self._keys: list[bytes] = []
+        self._tombstones: list[KeyVersion] = []
+        self._cursor = 0
+        """Keys before this offset have been applied to the index."""
+        self._flushed_early: set[bytes] = set()
+        """Keys that were applied ahead of the cursor because they were put again."""
+
+    def add(self, keys: list[bytes], tombstones: list[KeyVersion]) -> None:
+        self._keys += keys
+        self._tombstones += tombstones
+
+    def is_pending(self, key: bytes) -> bool:
+        """Return whether this deletion covers `key` but the index still shows the key as live."""
+        keys, start = self._keys, self._cursor
+        if start == len(keys) or not keys[start] <= key <= keys[-1]:
+            return False
+        return keys[bisect_left(keys, key, start)] == key and key not in self._flushed_early
+
+    def take(self, key: bytes) -> KeyVersion:
+        """Return the tombstone of the pending key `key`, and mark it as applied."""
+        self._flushed_early.add(key)
+        return self._tombstones[bisect_left(self._keys, key, self._cursor)]
+
+    def take_batch(self, max_keys: int) -> list[KeyVersion]:
+        """Advance by up to `max_keys` keys, and return the tombstones of those that were still pending."""
+        start = self._cursor
+        self._cursor = min(start + max_keys, len(self._keys))
+        batch = self._tombstones[start : self._cursor]
+        flushed_early = self._flushed_early
+        return [tombstone for tombstone in batch if tombstone.key not in flushed_early] if flushed_early else batch
+
+    def is_done(self) -> bool:
+        return self._cursor == len(self._keys)
 
 
 class Keyspace:

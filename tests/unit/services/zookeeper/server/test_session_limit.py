@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.services.zookeeper.server.session_limit import SessionLimit
+from quorate.services.zookeeper.server.session_manager import SessionLimit
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 

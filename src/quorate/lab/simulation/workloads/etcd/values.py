@@ -1,10 +1,11 @@
-"""Workload activities for etcd's key-value API: reads, writes, transactions and compaction."""
+"""Workload activities for etcd's key-value API: reads, writes, transactions, compaction and invalid requests."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import Final
 
+from quorate.lab.checking.etcd.records import Request
 from quorate.lab.simulation.workloads.etcd.client import (
     KEY_PREFIX,
     LEASED_PREFIX,
@@ -14,6 +15,7 @@ from quorate.lab.simulation.workloads.etcd.client import (
     WorkloadClient,
     prefix_end,
 )
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     Compare,
@@ -23,6 +25,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     RangeResponse,
     RequestOp,
     TxnRequest,
+    TxnResponse,
 )
 
 PREFIXES: Final = (REGISTER_PREFIX, KEY_PREFIX, LEASED_PREFIX)
@@ -37,6 +40,19 @@ SORT_TARGETS: Final = (
 PIPELINE_GAP_RANGE_S: Final = (0.002, 0.01)
 """The delay between pipelined puts. It is long enough for each put to get its own log entry."""
 COMPARE_RESULTS: Final = (Compare.EQUAL, Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL)
+
+REJECTION_TIMEOUT_S: Final = 20.0
+"""How long to retry until the expected error arrives. A membership change that is still in progress may remove the
+leader, and an election takes seconds on slow disks.
+"""
+RETRY_DELAY_S: Final = 0.2
+FUTURE_REVISION_OFFSET: Final = 1_000
+
+ORDERING_RESULTS: Final = (Compare.LESS, Compare.GREATER)
+MISSING_KEY: Final = KEY_PREFIX + b"missing"
+"""No client ever creates this key."""
+COMPARED_KEY: Final = KEY_PREFIX + b"compared"
+"""Only these transactions write this key, so an empty value survives until it is compared."""
 
 
 def put_op(request: PutRequest) -> RequestOp:
@@ -229,3 +245,57 @@ async def compact(client: WorkloadClient) -> None:
     if revision <= shared.recorded_revision:
         shared.compacted_revision = max(shared.compacted_revision, revision)
     await client.etcd.call(CompactionRequest(revision=revision, physical=client.random.random() < 0.3))
+
+
+async def check_rejections(client: WorkloadClient, revision: int) -> None:
+    """Compact the whole history, then check that each invalid request is rejected.
+
+    `revision` is the current revision. Call this only at the end of a run, when no client needs older revisions.
+    """
+    await client.etcd.call(CompactionRequest(revision=revision))
+    invalid_requests: list[tuple[Request, EtcdError]] = [
+        (RangeRequest(key=MISSING_KEY, revision=revision + FUTURE_REVISION_OFFSET), EtcdError.FUTURE_REVISION),
+        (
+            RangeRequest(key=MISSING_KEY, revision=revision + FUTURE_REVISION_OFFSET, serializable=True),
+            EtcdError.FUTURE_REVISION,
+        ),
+        (PutRequest(key=MISSING_KEY, ignore_value=True), EtcdError.KEY_NOT_FOUND),
+    ]
+    if revision > 1:
+        invalid_requests.append((RangeRequest(key=MISSING_KEY, revision=revision - 1), EtcdError.COMPACTED))
+    for request, error in invalid_requests:
+        await _expect_rejection(client, request, error)
+
+
+async def _expect_rejection(client: WorkloadClient, request: Request, error: EtcdError) -> None:
+    recorder = client.shared.recorder
+    deadline_s = recorder.now_s() + REJECTION_TIMEOUT_S
+    while recorder.now_s() < deadline_s:
+        if (await client.etcd.call(request)).error is error:
+            recorder.coverage["invalid requests rejected"] += 1
+            return
+        await asyncio.sleep(RETRY_DELAY_S)
+    text = f"{type(request).__name__} was not rejected with {error.name}, although all faults have ended"
+    recorder.report_violation("invalid requests", text, client.name)
+
+
+async def compare_values(client: WorkloadClient) -> None:
+    """Run a transaction that compares the value of a key or a range. Half of its writes store an empty value."""
+    random, coverage = client.random, client.shared.recorder.coverage
+    key, range_end = random.choice((client.random_key(), COMPARED_KEY, MISSING_KEY)), b""
+    if random.random() < 0.2:
+        key, range_end = KEY_PREFIX, prefix_end(KEY_PREFIX)
+    # "client-4" sorts between the values that other clients write.
+    value = random.choice((b"", b"client-4", client.new_value()))
+    compare = Compare(
+        key=key, range_end=range_end, target=Compare.VALUE, value=value, result=random.choice(COMPARE_RESULTS)
+    )
+    new_value = b"" if random.random() < 0.5 else client.new_value()
+    put = put_op(PutRequest(key=random.choice((client.random_key(), COMPARED_KEY)), value=new_value))
+    read = range_op(key, range_end)
+    call = await client.etcd.call(TxnRequest(compare=[compare], success=[read, put], failure=[read]))
+    if isinstance(call.response, TxnResponse):
+        kvs = call.response.responses[0].response_range.kvs
+        coverage["values compared by order"] += compare.result in ORDERING_RESULTS
+        coverage["empty values compared"] += any(not item.value for item in kvs)
+        coverage["missing keys compared"] += key == MISSING_KEY

@@ -17,7 +17,6 @@ from quorate.lab.simulation.workloads.activities import Recorder
 from quorate.lab.simulation.workloads.etcd.auth import enable_auth, grant_and_revoke_role
 from quorate.lab.simulation.workloads.etcd.client import REGISTERS, SharedState, WorkloadClient
 from quorate.lab.simulation.workloads.etcd.connections import disconnect_during_request, pause_client, switch_member
-from quorate.lab.simulation.workloads.etcd.invalid_requests import check_rejections
 from quorate.lab.simulation.workloads.etcd.large_requests import use_many_keys
 from quorate.lab.simulation.workloads.etcd.leases import use_lease
 from quorate.lab.simulation.workloads.etcd.locks import use_lock
@@ -27,9 +26,10 @@ from quorate.lab.simulation.workloads.etcd.maintenance import (
     compare_hashes,
     use_lock_service,
 )
-from quorate.lab.simulation.workloads.etcd.txn_compares import compare_values
 from quorate.lab.simulation.workloads.etcd.values import (
+    check_rejections,
     compact,
+    compare_values,
     pipeline_puts,
     read_past_revision,
     use_key,

@@ -1,14 +1,23 @@
-"""Workload activities that create ephemeral znodes and check whether those of any client still exist."""
+"""Workload activities for the znodes that the server deletes automatically: ephemeral znodes and containers."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
 
 from quorate.lab.checking.zookeeper.records import NO_NODE, Call
-from quorate.lab.simulation.workloads.zookeeper.client import EPHEMERALS_DIR, TrackedEphemeral, WorkloadClient
+from quorate.lab.simulation.workloads.zookeeper.client import (
+    CONTAINER_PATHS,
+    EPHEMERALS_DIR,
+    SHARED_DIR,
+    TrackedEphemeral,
+    WorkloadClient,
+)
 from quorate.lab.simulation.workloads.zookeeper.session import RecordedSession
 
 MAX_EPHEMERALS_PER_SESSION = 4
+
+SHARED_PATH_COUNT: Final = 3
 
 
 async def use_ephemeral(client: WorkloadClient, session: RecordedSession) -> None:
@@ -68,3 +77,44 @@ def mark_missing(client: WorkloadClient, missing: Collection[TrackedEphemeral]) 
             ephemeral.observed_missing = True
             client.shared.ephemerals.remove(ephemeral)
             client.shared.recorder.coverage["ephemerals deleted with their session"] += 1
+
+
+async def use_shared_path(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create, delete or read an ephemeral znode at one of the shared paths, or list them."""
+    random, shared = client.random, client.shared
+    path = f"{SHARED_DIR}/{random.randrange(SHARED_PATH_COUNT)}"
+    roll = random.random()
+    if roll < 0.5:
+        created = await session.create(path, client.new_text(), ephemeral=True)
+        if created.is_ok():
+            shared.recorder.coverage["ephemeral paths reused"] += path in shared.shared_paths
+            shared.shared_paths[path] = None
+    elif roll < 0.75:
+        await session.delete(path)
+    elif roll < 0.85:
+        await session.exists(path, synced=True)
+    elif roll < 0.95:
+        await session.get(path)
+    else:
+        await session.children(SHARED_DIR, synced=True)
+
+
+async def use_container(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create a child in a container, check that it exists and delete it.
+
+    If the container is missing, create it instead.
+    """
+    container = client.random.choice(CONTAINER_PATHS)
+    value = client.new_text()
+    created = await session.create(f"{container}/{value}", value, ephemeral=True)
+    if created.has_reliable_zxid() and created.code == NO_NODE:
+        if await session.create_container(container):
+            shared = client.shared
+            if container in shared.containers:
+                shared.recorder.coverage["containers reaped"] += 1
+            shared.containers.add(container)
+    elif created.is_ok():
+        await client.throttle()
+        for operation in (session.exists, session.delete):
+            if not session.has_ended():
+                await operation(created.path)

@@ -33,8 +33,12 @@ from quorate.lab.simulation.workloads.zookeeper.connections import (
     switch_server,
     use_short_session,
 )
-from quorate.lab.simulation.workloads.zookeeper.containers import use_container
-from quorate.lab.simulation.workloads.zookeeper.ephemerals import mark_missing_from_listing, use_ephemeral
+from quorate.lab.simulation.workloads.zookeeper.ephemerals import (
+    mark_missing_from_listing,
+    use_container,
+    use_ephemeral,
+    use_shared_path,
+)
 from quorate.lab.simulation.workloads.zookeeper.large_requests import end_large_session, use_many_znodes
 from quorate.lab.simulation.workloads.zookeeper.locks import use_lock
 from quorate.lab.simulation.workloads.zookeeper.modeled.command_log import CommandLog
@@ -51,7 +55,6 @@ from quorate.lab.simulation.workloads.zookeeper.modeled_activities import (
     wait_for_ttl_nodes,
 )
 from quorate.lab.simulation.workloads.zookeeper.session import RecordedSession
-from quorate.lab.simulation.workloads.zookeeper.shared_paths import use_shared_path
 from quorate.lab.simulation.workloads.zookeeper.values import (
     create_sequential,
     pipeline_sets,
