@@ -12,12 +12,19 @@ from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedClu
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import Request, Response
 from quorate.services.api import Service
+from quorate.services.common.table import Table
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.service import create_service
+from quorate.services.consul.store.catalog_rows import NODE_PREFIX, Node, data_of, decode_node, keys_under
 from quorate.services.consul.store.store import ConsulStore
 
 T = TypeVar("T")
+
+
+def all_nodes(table: Table) -> list[Node]:
+    """Return the nodes in the catalog."""
+    return [decode_node(data_of(table, key)) for key in keys_under(table, NODE_PREFIX)]
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Pairs clients' invocation and completion events into operations, and reads and writes histories as JSON Lines.
+"""Pairs clients' invocation and completion events into operations, and reads histories in JSON Lines.
 
 A history is recorded as events. A client invokes an operation, which later completes as `ok`, `fail` (it definitely had
 no effect) or `info` (the outcome is unknown). `HistoryBuilder` pairs these events into operations. The readers of all
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import IO, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
@@ -288,34 +288,6 @@ def normalize_key(line: int, key: JsonValue) -> str | None:
     if isinstance(key, int) and not isinstance(key, bool):
         return str(key)
     raise HistoryError(line, f"a key must be a string or an integer, not {format_value(key)}")
-
-
-def write_json_lines(operations: Iterable[Operation], file: IO[bytes]) -> None:
-    """Write a history in the format that `read_json_lines` reads.
-
-    An operation with an unknown outcome is written as an invocation without a completion.
-
-    Args:
-        operations: The history. Each process's operations must be in the order in which it performed them.
-        file: A file opened for writing in binary mode.
-    """
-    events: list[tuple[int | float, int, int, Operation]] = []
-    for index, operation in enumerate(operations):
-        events.append((operation.invoked_at, index, 0, operation))
-        if operation.returned_at is not None:
-            events.append((operation.returned_at, index, 1, operation))
-    events.sort(key=lambda event: event[:3])
-    for time, _, is_completion, operation in events:
-        fields: dict[str, JsonValue] = {
-            "type": "ok" if is_completion else "invoke",
-            "process": operation.process,
-            "f": operation.f,
-        }
-        if operation.key is not None:
-            fields["key"] = operation.key
-        fields["value"] = operation.result if is_completion else operation.argument
-        fields["time"] = time
-        file.write(msgspec.json.encode(fields) + b"\n")
 
 
 def format_value(value: object, max_length: int = 40) -> str:

@@ -5,16 +5,47 @@ from __future__ import annotations
 import io
 import json
 import random
+from collections.abc import Iterable
 from dataclasses import replace
+from typing import IO
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.lab.checking.history import HistoryError, Operation, read_json_lines, write_json_lines
+from quorate.lab.checking.history import HistoryError, JsonValue, Operation, read_json_lines
 from quorate.lab.checking.linearizability import check
 from quorate.lab.checking.models import MODELS
 from tests.support.checking.brute_force_checker import random_history
+
+
+def write_json_lines(operations: Iterable[Operation], file: IO[bytes]) -> None:
+    """Write a history in the format that `read_json_lines` reads.
+
+    An operation with an unknown outcome is written as an invocation without a completion.
+
+    Args:
+        operations: The history. Each process's operations must be in the order in which it performed them.
+        file: A file opened for writing in binary mode.
+    """
+    events: list[tuple[int | float, int, int, Operation]] = []
+    for index, operation in enumerate(operations):
+        events.append((operation.invoked_at, index, 0, operation))
+        if operation.returned_at is not None:
+            events.append((operation.returned_at, index, 1, operation))
+    events.sort(key=lambda event: event[:3])
+    for time, _, is_completion, operation in events:
+        fields: dict[str, JsonValue] = {
+            "type": "ok" if is_completion else "invoke",
+            "process": operation.process,
+            "f": operation.f,
+        }
+        if operation.key is not None:
+            fields["key"] = operation.key
+        fields["value"] = operation.result if is_completion else operation.argument
+        fields["time"] = time
+        file.write(msgspec.json.encode(fields) + b"\n")
 
 
 def read(*events: str) -> list[Operation]:

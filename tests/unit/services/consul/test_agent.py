@@ -13,7 +13,7 @@ from quorate.services.consul.agent.probes import Outcome
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import catalog_rows as rows
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import Cluster, all_nodes
 
 
 def start_cluster(**settings: Any) -> Cluster:
@@ -103,7 +103,7 @@ def test_probes_continue_after_a_crash(is_shared: bool, monkeypatch: pytest.Monk
     cluster.sleep(7 if is_shared else 4)
     assert get_check(cluster, agent).status == "warning"
     assert get_check(cluster, agent, "serfHealth").status == "passing"
-    assert len(rows.all_nodes(cluster.store(cluster.leader).table)) == (1 if is_shared else 3)
+    assert len(all_nodes(cluster.store(cluster.leader).table)) == (1 if is_shared else 3)
 
 
 def test_registering_again_restarts_the_ttl() -> None:

@@ -9,14 +9,14 @@ import pytest
 
 from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
 from quorate.services.consul.store import catalog_rows as rows
-from tests.support.consul_cluster import Cluster
+from tests.support.consul_cluster import Cluster, all_nodes
 
 REGISTER = "/v1/agent/service/register"
 
 
 def start(node_count: int = 3) -> Cluster:
     cluster = Cluster(node_count=node_count)
-    cluster.wait_until(lambda: len(rows.all_nodes(cluster.store(0).table)) == node_count)
+    cluster.wait_until(lambda: len(all_nodes(cluster.store(0).table)) == node_count)
     return cluster
 
 

@@ -247,10 +247,6 @@ def get_check(table: Table, node: str, check_id: str) -> Check | None:
     return None if row is None else decode_check(row[1])
 
 
-def all_nodes(table: Table) -> list[Node]:
-    return [decode_node(data) for data in _scan(table, NODE_PREFIX)]
-
-
 def nodes_with_id(table: Table, node_id: str) -> list[Node]:
     """Return the nodes with this ID. Only a renamed agent has several, until its former name is removed."""
     return [decode_node(data) for data in _follow(table, make_key(NODES_BY_ID, node_id))]
