@@ -35,11 +35,15 @@ text { fill: var(--text); }
 
 
 def layers_source() -> str:
-    """Return a graph of the package layers, from the highest to the lowest."""
+    """Return a graph of the package layers, from the highest to the lowest, without the top-level modules."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    layers = [layer.replace(" | ", ", ") for layer in project["tool"]["importlinter"]["contracts"][0]["layers"]]
+    layers = []
+    for layer in project["tool"]["importlinter"]["contracts"][0]["layers"]:
+        packages = [name for name in layer.split(" | ") if (ROOT / "src" / "quorate" / name).is_dir()]
+        if packages:
+            layers.append(", ".join(packages))
     edges = "\n".join(f'"{upper}" -> "{lower}"' for upper, lower in itertools.pairwise(layers))
-    attributes = "ranksep=0.05 edge [style=invis] node [width=3.8, height=0.26, fixedsize=true]"
+    attributes = "ranksep=0.05 edge [style=invis] node [width=2.6, height=0.26, fixedsize=true]"
     return f'digraph "Package layers" {{ {attributes}\n{edges}\n}}'
 
 

@@ -6,6 +6,5 @@ The implementations use the terms of the original papers and are independent of 
 - `single_decree_paxos`: consensus on one value in an asynchronous system.
 - `floodset`: consensus in synchronous rounds.
 - `two_phase_commit`: atomic commit with presumed abort.
-- `logical_clocks`: Lamport clocks and vector clocks.
 - `availability`: the probability of reaching a quorum when nodes and links fail.
 """

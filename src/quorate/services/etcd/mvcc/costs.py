@@ -1,4 +1,4 @@
-"""Costs that split long MVCC operations into short steps (see `runtime.steps`).
+"""Costs that split long MVCC operations into short steps (see `quorate.common.runtime.steps`).
 
 One unit of cost is roughly one version visited or one KiB copied, which takes one or two microseconds.
 """
