@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import uvloop
 
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
+from quorate.net.grpc.framing import PREFIX_BYTES
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
 
@@ -29,6 +30,8 @@ class EchoService:
         self.events: queue.Queue[tuple[str, bytes]] = queue.Queue()
         self.held_calls: list[Call] = []
         """Calls to `Keep`, which stay open until the test replies."""
+        self.streamed_bytes = 0
+        """The size of the messages that `Flood` and `Heedless` have sent, including their prefixes."""
 
     def methods(self) -> dict[str, Method]:
         unary = {"Echo": self.echo, "Later": self.later, "Metadata": self.metadata, "Fail": self.fail}
@@ -105,6 +108,10 @@ class _Stream:
 
     def handle_message(self, message: bytes) -> None:
         raise AssertionError("subclasses must override this method")
+
+    def send_zeros(self, size_bytes: int) -> None:
+        self.service.streamed_bytes += PREFIX_BYTES + size_bytes
+        self.call.send(bytes(size_bytes))
 
     def on_half_close(self) -> None:
         assert not self.close_count, "a closed call must not receive callbacks"
@@ -187,7 +194,7 @@ class _Flood(_Stream):
                 self.service.events.put(("full", str(self.call.unsent_bytes()).encode()))
                 return
             self.remaining -= 1
-            self.call.send(bytes(10_000))
+            self.send_zeros(10_000)
         if not self.call.is_done:
             self.call.finish()
 
@@ -196,7 +203,7 @@ class _Heedless(_Stream):
     """Responds to each message with 100,000 bytes and ignores backpressure."""
 
     def handle_message(self, message: bytes) -> None:
-        self.call.send(bytes(100_000))
+        self.send_zeros(100_000)
 
 
 class ServerThread:

@@ -8,14 +8,16 @@ import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 
 import quorate
-from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, LeaseRevokeRequest
+from quorate.client.etcd.client import EtcdClient
+from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest
 from tests.support.cli.runner import cli_argv
-from tests.support.client.recipe_helpers import TIMEOUT_S
+from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_session
 
 TTL_S = 600
 """Long enough that no keep-alive can report the loss during a test."""
@@ -39,9 +41,15 @@ async def two_clients(address: str) -> AsyncIterator[tuple[quorate.AsyncClient, 
         yield first, second
 
 
-async def compact(client: quorate.AsyncClient) -> None:
+async def compact(address: str, request: CompactionRequest) -> None:
+    async with EtcdClient([address], Random()) as etcd:
+        await etcd.compact(request)
+
+
+async def compact_everything(client: quorate.AsyncClient) -> None:
     await client.put("filler", 1)
-    await client._context.etcd.compact(CompactionRequest(revision=await client.put("filler", 2)))
+    revision = await client.put("filler", 2)
+    await compact(client.server, CompactionRequest(revision=revision))
 
 
 def test_every_holder_is_notified_when_its_key_is_deleted(address: str) -> None:
@@ -66,7 +74,7 @@ def test_a_loss_is_noticed_after_compaction(address: str, removed: str) -> None:
             await lock.acquire()
             (lock if removed == "key" else lease).on_lost(lost.set)
             client._context.etcd.suspend()
-            await compact(operator)
+            await compact_everything(operator)
             client._context.etcd.resume()
             for _ in range(5):
                 await client.get("let the watches resume")
@@ -74,7 +82,7 @@ def test_a_loss_is_noticed_after_compaction(address: str, removed: str) -> None:
             if removed == "key":
                 await operator.delete(lock.lock_key())
             else:
-                await operator._context.etcd.lease_revoke(LeaseRevokeRequest(ID=lease.id))
+                await revoke_session(address, lease.id)
             await lost.wait()
 
     asyncio.run(main())
@@ -89,7 +97,7 @@ def test_a_deletion_at_the_compacted_revision_is_noticed(address: str) -> None:
             client._context.etcd.suspend()
             async with operator.transaction() as deletion:
                 deletion.delete(lock.lock_key())
-            await operator._context.etcd.compact(CompactionRequest(revision=deletion.revision, physical=True))
+            await compact(address, CompactionRequest(revision=deletion.revision, physical=True))
             client._context.etcd.resume()
             await lost.wait()
 

@@ -80,7 +80,7 @@ def test_failed_batch_reports_its_prefix_and_can_be_repeated(address: str) -> No
     asyncio.run(scenario())
 
 
-def test_duplicate_returns_the_original_even_after_it_is_done(client: quorate.Client) -> None:
+def test_duplicate_returns_the_original_even_after_it_is_done(client: quorate.Client, address: str) -> None:
     jobs = client.queue("dedup")
     original = jobs.put("first", dedup_id=UUID(int=1))
     with jobs.get(timeout=0):
@@ -89,7 +89,7 @@ def test_duplicate_returns_the_original_even_after_it_is_done(client: quorate.Cl
     assert ids[0] == original and ids[1] == ids[2] and len({*ids}) == 4
     assert jobs.counts() == (3, 0, 0, 0)
     (lease,) = {entry.lease for entry in client.scan("quorate/queues/dedup/dedup/")}
-    asyncio.run(revoke_session(client._wrapped.server, lease))
+    asyncio.run(revoke_session(address, lease))
     assert jobs.put("after the window", dedup_id="new") != ids[1]
 
 
@@ -118,14 +118,18 @@ def test_concurrent_producers_with_lost_responses_add_each_job_once(address: str
 
 def test_backoff_doubles_up_to_its_cap_and_continues_after_a_crash(address: str) -> None:
     now_s = 1_700_000_000
-    with quorate.Client(address, wall_clock=lambda: now_s) as client:
+
+    def wall_clock() -> float:
+        return now_s
+
+    with quorate.Client(address, wall_clock=wall_clock) as client:
         client.queue("backoff").put("fragile")
         for delay_s, crashes in (10, False), (20, True), (30, False):
             jobs = client.queue("backoff", retry_backoff=10, retry_backoff_max=30, retry_jitter=False)
             job = jobs.get(timeout=TIMEOUT_S)
             if crashes:
                 asyncio.run(revoke_session(address, job._wrapped._session.lease))
-                other = quorate.Client(address, wall_clock=client._settings.wall_clock)
+                other = quorate.Client(address, wall_clock=wall_clock)
                 with other, pytest.raises(quorate.QueueEmpty):
                     other.queue("backoff", retry_backoff=10, retry_jitter=False).get(timeout=0)
             else:

@@ -22,6 +22,7 @@ from quorate.common.runtime.memory import REQUESTS, MemoryBudget
 from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server import connection, server
+from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.half_closed_streams import MAX_HALF_CLOSED_STREAMS
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http2 import frames
@@ -34,6 +35,7 @@ from quorate.net.http2.events import (
 )
 from quorate.net.http2.limits import Http2Limits
 from tests.support.event_loops import Recorder
+from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
 from tests.support.net.raw_grpc_clients import (
     BAD_HOST,
@@ -121,7 +123,7 @@ def test_stalled_client_is_dropped_if_service_ignores_backpressure() -> None:
                 await asyncio.sleep(0.1)
                 if client.lost.is_set():
                     break
-                peak_bytes = max(peak_bytes, harness.connection._http2.total_queued_bytes())
+                peak_bytes = max(peak_bytes, harness.service.streamed_bytes - client.received_bytes)
             assert client.lost.is_set()
             assert options.max_unread_bytes < peak_bytes < 1.2 * options.max_unread_bytes
 
@@ -143,7 +145,7 @@ def test_unread_data_of_cancelled_calls_is_released() -> None:
                 client.write()
                 await settle()
             assert not client.lost.is_set()
-            assert harness.connection._http2.total_queued_bytes() == 0
+            assert harness.server.output_budget.used_bytes == 0
 
     harness.run_bad_client(work)
 
@@ -157,11 +159,12 @@ def test_backpressure_bounds_unsent_bytes_for_stalled_client() -> None:
             client.write()
             await asyncio.sleep(600)
             assert not client.lost.is_set()
-            assert harness.connection._http2.total_queued_bytes() < 100_000
+            assert harness.service.streamed_bytes - client.received_bytes < 100_000
 
     harness.run_bad_client(work)
 
 
+@gc_disabled()
 def test_unsent_bytes_are_bounded_across_calls() -> None:
     options = ServerOptions()
     harness = SimulatedServer(options)
@@ -175,11 +178,12 @@ def test_unsent_bytes_are_bounded_across_calls() -> None:
                 client.http2.send_data(stream_id, encode_message(b"10"), True)
             client.write()
             await asyncio.sleep(60)
-            assert 0 < harness.connection._unsent_bytes - options.max_unread_bytes <= 10_005
+            unsent_bytes = harness.service.streamed_bytes - client.received_bytes
+            assert 0 < unsent_bytes - options.max_unread_bytes <= 10_005
             client.consume()
             await until(lambda: client.statuses() == ["0"] * 300)
             assert client.received_bytes == 300 * 10 * 10_005
-            assert not harness.connection._paused_calls
+            assert count_instances(ServerCall) == 0
 
     harness.run_bad_client(work)
 
@@ -194,11 +198,13 @@ def test_client_not_reading_socket_uses_bounded_memory_and_is_dropped() -> None:
             client.write()
             client.transport.pause_reading()
             await settle()
-            transport: Any = harness.connection._transport
-            assert harness.connection._is_write_paused
-            assert not transport.is_reading()
-            assert transport.get_write_buffer_size() < 4 << 20
-            assert harness.connection._http2.total_queued_bytes() == 0
+            counters = harness.server.counters
+            assert harness.service.streamed_bytes < counters.sent_bytes < 4 << 20
+            received_bytes = counters.received_bytes
+            client.call("Keep", bytes(10_000))
+            client.write()
+            await settle()
+            assert counters.received_bytes - received_bytes < 10_000, "the server must stop reading this socket"
             await asyncio.sleep(connection.MAX_SILENCE_S + 20)
             assert harness.is_disconnected()
             assert harness.drain_events().count("closed") == 2
@@ -217,7 +223,7 @@ def test_requests_are_deferred_until_client_reads_responses() -> None:
                 client.call("Echo", large)
             client.write()
             await asyncio.sleep(60)
-            assert harness.connection._unsent_bytes < options.max_unread_bytes + 2 * len(large)
+            assert 0 < harness.server.output_budget.used_bytes < options.max_unread_bytes + 2 * len(large)
             assert not client.lost.is_set()
             client.consume()
             await until(lambda: client.statuses() == ["0"] * 20)
@@ -226,6 +232,7 @@ def test_requests_are_deferred_until_client_reads_responses() -> None:
     harness.run_bad_client(work)
 
 
+@gc_disabled()
 def test_responses_are_deferred_until_earlier_ones_are_read() -> None:
     """All requests reach the service before the first response is produced."""
     options = ServerOptions()
@@ -237,15 +244,16 @@ def test_responses_are_deferred_until_earlier_ones_are_read() -> None:
                 client.call("Large", b"")
             client.write()
             await settle()
-            assert harness.connection._unsent_bytes <= options.max_unread_bytes + 1_000_000
+            assert 0 < harness.server.output_budget.used_bytes <= options.max_unread_bytes + 1_000_000
             client.consume()
             await until(lambda: client.statuses() == ["0"] * 100)
             assert client.received_bytes == 100 * 1_000_005
-            assert not harness.connection._resume_callbacks
+            assert count_instances(ServerCall) == 0
 
     harness.run_bad_client(work)
 
 
+@gc_disabled()
 def test_deferred_responses_are_discarded_on_cancel() -> None:
     harness = SimulatedServer()
 
@@ -254,12 +262,12 @@ def test_deferred_responses_are_discarded_on_cancel() -> None:
             calls = [client.call("Large", b"") for _ in range(100)]
             client.write()
             await settle()
-            assert harness.connection._resume_callbacks
+            assert count_instances(ServerCall) > 0
             for stream_id in calls:
                 client.http2.reset(stream_id, ErrorCode.CANCEL)
             client.write()
             await settle()
-            assert not harness.connection._resume_callbacks
+            assert count_instances(ServerCall) == 0
             client.consume()
             completed = len(client.statuses())
             client.call("Echo", b"goes on")
@@ -284,7 +292,7 @@ def test_pending_request_bytes_are_bounded_per_connection() -> None:
                 client.write()
                 await settle()
             assert len(harness.service.held_calls) < 60
-            held_bytes = harness.connection._pending_request_bytes
+            held_bytes = harness.server.request_budget.used_bytes
             bound_bytes = REQUEST_BUDGET.connection_limit_bytes + Http2Limits().connection_window_bytes
             assert REQUEST_BUDGET.connection_limit_bytes < held_bytes < bound_bytes
             client.http2.ping(b"you hear")
@@ -295,7 +303,7 @@ def test_pending_request_bytes_are_bounded_per_connection() -> None:
                 while harness.service.held_calls:
                     harness.service.held_calls.pop().reply(b"")
                 await settle()
-            assert harness.connection._pending_request_bytes == 0
+            assert harness.server.request_budget.used_bytes == 0
 
     harness.run_bad_client(work)
 
@@ -359,7 +367,7 @@ def test_decompressed_bytes_are_bounded_per_flush() -> None:
             client.http2.reset(cancelled, ErrorCode.CANCEL)
             client.write()
             await settle()
-            assert harness.connection._pending_request_bytes < REQUEST_BUDGET.connection_limit_bytes + 3_000_000
+            assert harness.server.request_budget.used_bytes < REQUEST_BUDGET.connection_limit_bytes + 3_000_000
             while len(client.statuses()) < 200:
                 while harness.service.held_calls:
                     harness.service.held_calls.pop().reply(b"")
@@ -377,13 +385,19 @@ def test_partial_message_bytes_are_bounded() -> None:
 
     async def work() -> None:
         async with bad_client() as client:
-            for _ in range(160):
-                stream_id = client.call("Bidi", half_close=False)
+            streams = [client.call("Bidi", half_close=False) for _ in range(160)]
+            for stream_id in streams:
                 client.http2.send_data(stream_id, encode_message(bytes(1_000_000))[:900_000], False)
                 client.write()
             await asyncio.sleep(60)
-            assert harness.connection._partial_bytes <= harness.server.output_budget.connection_limit_bytes
-            assert "8" in client.statuses()
+            assert set(client.statuses()) == {"8"}
+            held_bytes = 900_000 * (len(streams) - len(client.statuses()))
+            assert held_bytes <= harness.server.output_budget.connection_limit_bytes
+            for stream_id in streams:
+                client.http2.reset(stream_id, ErrorCode.CANCEL)
+            client.write()
+            await settle()
+            assert harness.server.output_budget.used_bytes == 0
             assert not client.lost.is_set()
 
     harness.run_bad_client(work)
@@ -399,14 +413,19 @@ def test_header_bytes_of_open_calls_are_bounded() -> None:
             client.write()
             await settle()
             max_calls = REQUEST_BUDGET.connection_limit_bytes // 30_000
-            assert 0.95 * max_calls < len(harness.connection._calls) <= max_calls
-            assert client.statuses() == ["8"] * (900 - len(harness.connection._calls))
+            opened_calls = harness.drain_events().count("opened")
+            assert 0.95 * max_calls < opened_calls <= max_calls
+            assert client.statuses() == ["8"] * (900 - opened_calls)
             for stream_id in streams:
                 client.http2.reset(stream_id, ErrorCode.CANCEL)
             client.call("Echo", b"")
             client.write()
             await until(lambda: client.statuses()[-1] == "0")
-            assert harness.connection._headers_bytes == 0
+            for _ in streams:
+                client.http2.open_stream(block, False)
+            client.write()
+            await settle()
+            assert harness.drain_events().count("opened") == opened_calls, "the whole limit must be available again"
 
     harness.run_bad_client(work)
 
@@ -422,7 +441,7 @@ def test_excess_half_closed_streams_are_reset() -> None:
                 client.write()
                 await settle()
             assert client.statuses() == ["12"] * 900
-            assert len(harness.connection._half_closed_streams) == MAX_HALF_CLOSED_STREAMS
+            assert client.http2.open_stream_count == MAX_HALF_CLOSED_STREAMS
             assert sum(isinstance(event, StreamReset) for event in client.events) == 800
 
     harness.run_bad_client(work)
@@ -441,6 +460,7 @@ def test_messages_after_end_of_call_are_dropped() -> None:
     harness.run_bad_client(work)
 
 
+@gc_disabled()
 def test_disconnect_releases_all_call_state() -> None:
     harness = SimulatedServer()
 
@@ -455,13 +475,9 @@ def test_disconnect_releases_all_call_state() -> None:
             connection = harness.connection
         await settle()
         assert harness.is_disconnected()
-        assert not (
-            connection._calls
-            or connection._dirty_calls
-            or connection._window_blocked_calls
-            or connection._deferred_calls
-        )
-        assert not (connection._pending_request_bytes or connection._partial_bytes or connection._excess_bytes)
+        assert harness.service.held_calls.pop().is_done
+        assert count_instances(ServerCall) == 0, f"the connection to {connection.peer} must not keep its calls"
+        assert harness.server.request_budget.used_bytes == harness.server.output_budget.used_bytes == 0
         assert harness.drain_events().count("closed") == 4
 
     harness.run_bad_client(work)

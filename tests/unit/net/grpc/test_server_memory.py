@@ -72,14 +72,14 @@ def test_large_response_is_written_as_client_reads_it(monkeypatch: pytest.Monkey
             client.call("Echo", b"x")
             client.write()
             await settle()
-            connection = harness.connection
-            assert connection._large_responses.largest_bytes > 6_000_000
-            assert connection._transport is not None
-            assert connection._transport.get_write_buffer_size() <= MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES + (1 << 16)
+            assert harness.server.output_budget.used_bytes > 6_000_000
+            transport = harness.connection._transport
+            assert transport is not None
+            assert transport.get_write_buffer_size() <= MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES + (1 << 16)
             client.transport.resume_reading()
             await until(lambda: client.statuses() == ["0"])
             assert client.received_bytes == 5 + sum(map(len, parts))
-            assert not connection._unsent_bytes
+            assert harness.server.output_budget.used_bytes == 0
             client.transport.pause_reading()
             stream_id = client.call("Echo", b"x")
             client.write()
@@ -88,7 +88,7 @@ def test_large_response_is_written_as_client_reads_it(monkeypatch: pytest.Monkey
             client.write()
             client.transport.resume_reading()
             await settle()
-            assert not connection._large_responses.largest_bytes and not connection._unsent_bytes
+            assert harness.server.output_budget.used_bytes == 0
             assert client.received_bytes < 2 * sum(map(len, parts))
 
     harness.simulation.run(harness.bad, work())
