@@ -172,18 +172,13 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
 
 def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     up_output = up.wait_until_ready()
-    put, get, etcdctl_get = re.findall(r"^  (.* greeting.*?)(?:  +\(.*)?$", up_output, re.MULTILINE)
-    for command, output in ((put, ""), (get, "hello"), (etcdctl_get, "greeting\nhello\n")):
-        assert run_shell(command) == output
-    row = re.search(r"^2 .*$", up_output, re.MULTILINE)
-    assert row is not None
-    assert f"127.0.0.1:{up.ports['zookeeper'] + 2}" in row[0]
-    assert f"127.0.0.1:{up.ports['etcd'] + 2}" in row[0]
-    [consul_put] = re.findall(r"^  (curl -X PUT .*?)  +\(", up_output, re.MULTILINE)
-    assert run_shell(consul_put).strip() == "true"
-    assert f"dig @127.0.0.1 -p {up.ports['dns']} " in up_output and f"127.0.0.1:{up.ports['dns'] + 2}" in row[0]
-    [status, curl] = re.findall(r"^  (.* status.*|curl -H .*)$", up_output, re.MULTILINE)
-    assert "3 nodes" in run_shell(status) and json.loads(run_shell(curl))["node"] == 0
+    put, get, _kill = re.findall(r"^  (\S.*)$", up_output, re.MULTILINE)
+    assert (run_shell(put), run_shell(get)) == ("", "hello")
+    [row] = re.findall(r"^2 .*$", up_output, re.MULTILINE)
+    assert row.split()[-5:] == [str(up.ports[name] + 2) for name in ("zookeeper", "etcd", "consul", "dns", "admin")]
+    token_file = str(up.data / "observers")
+    status = quorate("status", "--endpoint", f"127.0.0.1:{up.ports['admin']}", "--token-file", token_file)
+    assert "3 nodes" in status.stdout
     error = fail(quorate("status", "--endpoint", f"127.0.0.1:{up.ports['admin']}"))
     assert (
         "authentication failed. Pass the credentials of an operator or observer (not a client) with --token-file"

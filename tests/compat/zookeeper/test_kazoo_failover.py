@@ -264,15 +264,11 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
-def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lock_survives_the_kill_command_printed_by_up(up: UpCommand) -> None:
     text = up.wait_until_ready()
-    program = "\n".join(re.findall(r"^  ((?:import quorate|with|    print).*)$", text, re.MULTILINE))
-    exec(compile(program, "<example printed by quorate up>", "exec"), {})
-    assert "acquired the lock" in capsys.readouterr().out
-
-    [address] = re.findall(r"Client\((.*?)\)", program)
+    [address] = re.findall(r"get greeting --url (\S+)", text)
     [victim] = re.findall(r"kill -9 (\d+)", text)
-    with quorate.Client(address.strip('"')) as client, client.lock("printer") as lock:
+    with quorate.Client(address) as client, client.lock("printer") as lock:
         os.kill(int(victim), signal.SIGKILL)
         assert [holder.token for holder in lock.holders()] == [lock.token], "the lock must survive the failover"
         eventually(lambda: "was restarted" in up.output(), "`quorate up` restarts the node")

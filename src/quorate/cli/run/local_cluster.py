@@ -36,9 +36,14 @@ from quorate.cli.common.cluster_status import (
     shard_of,
 )
 from quorate.cli.common.credentials import Credentials
-from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE, OPERATORS_FILE, read_tokens
+from quorate.cli.common.discovery import (
+    OBSERVERS_FILE,
+    OPERATORS_FILE,
+    local_cluster_dir,
+    read_tokens,
+)
 from quorate.cli.common.errors import CliError
-from quorate.cli.common.ports import BasePorts
+from quorate.cli.common.ports import HOST, BasePorts
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.console import link_for_output
 from quorate.cli.ops.shard import ShardAdmin, reshard_progress
@@ -173,7 +178,7 @@ async def run_cluster(
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
         loop.add_signal_handler(signal.SIGHUP, stop, signal.SIGHUP)
     nodes = "1 node" if metadata.nodes == 1 else f"{metadata.nodes} nodes"
-    print_line(f"Starting {nodes} of cluster {metadata.cluster} ({metadata.protocol}), data in {cluster_dir} ...")
+    print_line(f"Starting {nodes} of cluster {metadata.cluster} on {HOST} ...")
     monitor_task = asyncio.create_task(
         _monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps, shards)
     )
@@ -427,7 +432,7 @@ def _format_startup_summary(
     supervisor: Supervisor,
     format_next_steps: NextStepsFormatter,
 ) -> str:
-    """Return the table of nodes, the console link and the suggested next steps."""
+    """Return the table of nodes and their ports, the console link and the suggested next steps."""
     leaders = {service: leadership.leader for service, leadership in view.leaders().items() if leadership is not None}
     configs = [
         replace(config, services=tuple(name for name in SERVICES if name in view.services())) for config in configs
@@ -441,21 +446,32 @@ def _format_startup_summary(
                 str(config.node),
                 roles.get(config.node, "starting"),
                 str(process_id) if process_id is not None else "-",
-                *(str(address) for address in config.client_listeners().values()),
-                str(config.listen.admin),
-                str(node_directory(cluster_dir, config.node)),
+                *(str(address.port) for address in config.client_listeners().values()),
+                str(config.listen.admin.port),
             ]
         )
-    table = render_table(["node", "role", "process", *configs[0].client_listeners(), "admin", "data"], rows)
-    # Prefer the etcd leader, because the locks in the printed examples use the etcd service.
-    example = "etcd" if "etcd" in leaders else configs[0].services[0]
+    table = render_table(["node", "role", "process", *configs[0].client_listeners(), "admin"], rows)
+    example = example_service(configs[0].services)
     leader_pid = supervisor.process_id(leaders[example if example in leaders else f"{example}/0"])
     _, token = read_tokens(cluster_dir)
     console = link_for_output(configs[0].listen.admin, token)
     return (
-        f"{table}\n\nOpen the live console in a browser:\n\n  "
-        f"{console}\n\n{format_next_steps(configs, leader_pid, cluster_dir)}"
+        f"{table}\n\nConsole: {console}\n\n{format_next_steps(configs, leader_pid, cluster_dir)}\n\n"
+        f"Ctrl-C stops all nodes; the data stays in {cluster_dir} (--fresh deletes it).\n"
     )
+
+
+def example_service(services: Sequence[str]) -> str:
+    """Return the service that the suggested commands use. Clients default to etcd, so it is preferred."""
+    return "etcd" if "etcd" in services else services[0]
+
+
+def format_suggestions(commands: Sequence[str], leader_pid: int | None) -> str:
+    """Return the commands to try after startup, followed by one that kills the leader if it is still running."""
+    lines = ["Try, in another terminal and in this directory:", *(f"  {command}" for command in commands)]
+    if leader_pid is not None:
+        lines += ["Then kill the leader and watch the cluster recover:", f"  kill -9 {leader_pid}"]
+    return "\n".join(lines)
 
 
 def _describe_role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
@@ -468,17 +484,20 @@ def _describe_role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
     return f"leads {' and '.join(led_services)}" if 0 < len(led_services) < len(leaders) else status.role
 
 
-def token_flag(cluster_dir: Path) -> str:
-    """Return the --token-file option that commands such as `quorate status` need, or "" for the default directory."""
-    return "" if cluster_dir == DEFAULT_DATA_DIR else f" --token-file {shlex.quote(str(cluster_dir / OBSERVERS_FILE))}"
+def status_command(admin: Address, cluster_dir: Path) -> str:
+    """Return the command that shows a local cluster's status. It needs options unless it can find the directory."""
+    command = f"{program_name()} status"
+    if cluster_dir == local_cluster_dir():
+        return command
+    return f"{command} --endpoint {admin} --token-file {shlex.quote(str(cluster_dir / OBSERVERS_FILE))}"
 
 
 def program_name() -> str:
-    """Return the command that runs this program from the user's shell."""
+    """Return the command that runs this program from the user's shell, in the current directory."""
     program = Path(sys.argv[0])
     if program.name != "quorate":
         return f"{sys.executable} -m quorate"
     on_path = shutil.which("quorate")
     if on_path is not None and os.path.samefile(on_path, program):
         return "quorate"
-    return str(program)
+    return shlex.quote(str(program.relative_to(Path.cwd()) if Path.cwd() in program.parent.parents else program))

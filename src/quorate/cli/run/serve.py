@@ -32,10 +32,10 @@ from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
     build_node_config,
+    format_suggestions,
     print_line,
-    program_name,
     run_cluster,
-    token_flag,
+    status_command,
 )
 from quorate.cli.run.node import load_node_config, node_variables, parse_settings, run_and_exit, watch_supervisor
 from quorate.cli.run.reload import CodeWatcher
@@ -387,24 +387,15 @@ def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
 def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:
     """Return the URLs and ready-to-run example commands that are printed after startup."""
     address = configs[0].listen["objects"]
-    url = f"http://localhost:{address.port}"
     served_names = ", ".join([*(class_schema.name for class_schema in schema.classes.values()), *schema.transactions])
-    example, kill_prefix = "", "Kill"
+    commands = []
     if schema.example is not None:
         path, arguments = schema.example
-        command = f"curl localhost:{address.port}{path} -H 'content-type: application/json' -d {shlex.quote(arguments)}"
-        example, kill_prefix = f"Try, in another terminal:\n\n  {command}\n\n", "then kill"
-    status = f"{program_name()} status --endpoint {configs[0].listen.admin}{token_flag(data)}"
-    return f"""\
-Serving {served_names}.
-
-  {url}                 browse and call them in a browser
-  {url}/openapi.json    OpenAPI description
-  {status}
-
-{example}{kill_prefix} the leader and watch the service continue:
-
-  kill -9 {leader_pid}
-
-Ctrl-C stops all nodes; the data stays in {data} (--fresh deletes it).
-"""
+        commands.append(
+            f"curl localhost:{address.port}{path} -H 'content-type: application/json' -d {shlex.quote(arguments)}"
+        )
+    commands.append(status_command(configs[0].listen.admin, data))
+    return (
+        f"Serving {served_names}.\nAPI browser: http://localhost:{address.port} (OpenAPI at /openapi.json)\n\n"
+        + format_suggestions(commands, leader_pid)
+    )

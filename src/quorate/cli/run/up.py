@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -17,12 +16,18 @@ from quorate.cli.common.cluster_dir import (
     open_cluster,
     remove_cluster,
 )
-from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.ports import BasePorts, check_ports
-from quorate.cli.run.local_cluster import build_node_config, program_name, run_cluster, token_flag
+from quorate.cli.run.local_cluster import (
+    build_node_config,
+    example_service,
+    format_suggestions,
+    program_name,
+    run_cluster,
+    status_command,
+)
 from quorate.cli.run.node import parse_settings
-from quorate.node.config.address import Address
 from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
@@ -36,26 +41,6 @@ PEER_PORT_OFFSET = 1000
 ADMIN_PORT_OFFSET = 2000
 OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log")
 """The configuration sections that --set may change. This command generates the others."""
-
-PYTHON_EXAMPLE = """\
-or in Python:
-
-  import quorate
-  with quorate.Client({address}) as client, client.lock("printer") as lock:
-      print("acquired the lock with fencing token", lock.token)
-
-"""
-
-KAZOO_EXAMPLE = """\
-or in Python, with `pip install kazoo`:
-
-  from kazoo.client import KazooClient
-  client = KazooClient(hosts="{hosts}")
-  client.start()
-  with client.Lock("/printer", "me"):
-      print("acquired the lock")
-
-"""
 
 EPILOG = """\b
 Examples:
@@ -213,49 +198,24 @@ def _parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
 
 
 def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:
-    """Return the ready-to-run example commands and programs that are printed after startup."""
-    admin, token_file = configs[0].listen.admin, shlex.quote(str(data / OBSERVERS_FILE))
-    status_command = f"{program_name()} status{_endpoint_flag(admin)}{token_flag(data)}"
-    curl_command = f'curl -H "Authorization: Bearer $(cat {token_file})" http://{admin}/status'
-    client_addresses = {
-        name: [str(config.listen[name]) for config in configs] for name in configs[0].client_listeners()
-    }
-    commands, program = [status_command, curl_command], ""
-    if "etcd" in client_addresses:
-        url, endpoints = _url_flag(client_addresses["etcd"]), ",".join(client_addresses["etcd"])
-        commands += [f"{program_name()} put greeting hello{url}", f"{program_name()} get greeting{url}"]
-        commands.append(f"{program_name()} lock printer{url} -- sleep 60        (run it twice: the second one waits)")
-        commands.append(f"etcdctl --endpoints={endpoints} get greeting        (or any other etcd client)")
-        program = PYTHON_EXAMPLE.format(address=f'"{endpoints}"' if url else "")
-    if "zookeeper" in client_addresses:
-        commands.append(f"zkCli.sh -server {client_addresses['zookeeper'][0]}        (or any other ZooKeeper client)")
-        program = program or KAZOO_EXAMPLE.format(hosts=",".join(client_addresses["zookeeper"]))
-    if "consul" in client_addresses:
-        key_url, dns = f"http://{client_addresses['consul'][0]}/v1/kv/motd", configs[0].listen["dns"]
-        commands.append(f"curl -X PUT -d hello {key_url}        (or any Consul client)")
-        commands.append(f"dig @{dns.host} -p {dns.port} consul.service.consul SRV")
-    lines = "\n".join(f"  {command}" for command in commands)
-    failover = f"{program}then kill the leader and see the lock survive" if program else "then kill the leader"
-    return f"""\
-Try, in another terminal and in this directory:
-
-{lines}
-
-{failover}:
-
-  kill -9 {leader_pid}
-
-Ctrl-C stops all nodes; the data stays in {data} (--fresh deletes it).
-"""
+    """Return ready-to-run commands that write and read a key in one enabled service, and then kill its leader."""
+    service = example_service(configs[0].services)
+    address = configs[0].listen[service]
+    if service == "etcd":
+        url = _url_flag([str(config.listen[service]) for config in configs])
+        commands = [f"{program_name()} put greeting hello{url}", f"{program_name()} get greeting{url}"]
+    elif service == "zookeeper":
+        url = f"zookeeper://{','.join(str(config.listen[service]) for config in configs)}"
+        commands = [f"{program_name()} put /greeting hello --url {url}", f"{program_name()} get /greeting --url {url}"]
+    elif service == "consul":
+        url = f"http://{address}/v1/kv/greeting"
+        commands = [f"curl -X PUT -d hello {url}", f"curl '{url}?raw'"]
+    else:
+        commands = [status_command(configs[0].listen.admin, data)]
+    return format_suggestions(commands, leader_pid)
 
 
 def _url_flag(endpoints: Sequence[str]) -> str:
     # Clients connect to this address by default. Their constant is not used here, because it is slow to import.
     is_default = endpoints[0] == f"127.0.0.1:{SERVICES['etcd'].port}"
     return "" if is_default else f" --url {','.join(endpoints)}"
-
-
-def _endpoint_flag(admin: Address) -> str:
-    if admin.port == SERVICES["zookeeper"].port + ADMIN_PORT_OFFSET:
-        return ""
-    return f" --endpoint {admin}"

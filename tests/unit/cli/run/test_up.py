@@ -224,42 +224,25 @@ def test_set_option_is_validated_and_applied(tmp_path: Path) -> None:
     assert not (tmp_path / "lab" / "cluster.toml").exists(), "the cluster must not have been created"
 
 
-def test_next_steps_contain_valid_python_and_commands(tmp_path: Path) -> None:
-    configs = [
-        build_node_config(tmp_path, ClusterMetadata("lab", 3, "raft", BOTH_SERVICES), PORTS, n) for n in range(3)
-    ]
-    text = format_next_steps(configs, 4711, tmp_path)
-    program = re.search(r"\n  import quorate.*?\n\n", text, re.DOTALL)
-    assert program is not None and "quorate.Client()" in program[0]
-    compile(re.sub(r"^  ", "", program[0], flags=re.MULTILINE), "<next steps>", "exec")
-    assert "quorate put greeting hello\n" in text
-    assert "etcdctl --endpoints=127.0.0.1:2379,127.0.0.1:2380,127.0.0.1:2381 get greeting" in text
-    assert "kill -9 4711" in text
-    assert "--endpoint " not in text
-    custom_ports = [
-        build_node_config(
-            tmp_path,
-            ClusterMetadata("lab", 1, "raft", BOTH_SERVICES),
-            BasePorts({"zookeeper": 2191, "etcd": 2379}, 3181, 4191),
-            0,
-        )
-    ]
-    assert "status --endpoint 127.0.0.1:4191" in format_next_steps(custom_ports, 4711, tmp_path)
-
-
-def test_next_steps_mention_only_enabled_services(tmp_path: Path) -> None:
-    def text_for(service: str, port: int) -> str:
-        metadata = ClusterMetadata("lab", 1, "raft", (service,))
-        return format_next_steps(
-            [build_node_config(tmp_path, metadata, BasePorts({service: port}, 3181, 4181), 0)], 4711, tmp_path
-        )
-
-    only_zookeeper = text_for("zookeeper", 2181)
-    assert "etcd" not in only_zookeeper and 'KazooClient(hosts="127.0.0.1:2181")' in only_zookeeper
-    only_etcd = text_for("etcd", 2379)
-    assert "--endpoints=127.0.0.1:2379 get" in only_etcd
-    assert "kazoo" not in only_etcd
-    assert "zkCli" not in only_etcd
+@pytest.mark.parametrize(
+    ("ports", "read_command"),
+    [
+        ({"zookeeper": 2181, "etcd": 2379}, "quorate get greeting"),
+        ({"etcd": 2479}, "quorate get greeting --url 127.0.0.1:2479,127.0.0.1:2480"),
+        ({"zookeeper": 2181}, "quorate get /greeting --url zookeeper://127.0.0.1:2181,127.0.0.1:2182"),
+        ({"consul": 8500}, "curl 'http://127.0.0.1:8500/v1/kv/greeting?raw'"),
+    ],
+)
+def test_next_steps_are_three_commands_for_an_enabled_service(
+    tmp_path: Path, ports: dict[str, int], read_command: str
+) -> None:
+    metadata = ClusterMetadata("lab", 2, "raft", tuple(ports))
+    configs = [build_node_config(tmp_path, metadata, BasePorts(ports, 3181, 4181), node) for node in range(2)]
+    write, read, kill = re.findall(r"^  (.*)", format_next_steps(configs, 4711, tmp_path), re.MULTILINE)
+    assert "hello" in write
+    assert read.endswith(read_command)
+    assert kill == "kill -9 4711"
+    assert "kill" not in format_next_steps(configs, None, tmp_path)
 
 
 @pytest.mark.parametrize("services", ["", "redis", "etcd,"])
