@@ -12,7 +12,7 @@ from quorate.common.compilation.finder import NODE, SIMULATOR, BuildState, build
 
 EPILOG = """\b
 Examples:
-  quorate compile              takes about 30 seconds; does nothing if the build is up to date
+  quorate compile              takes one to two minutes on two cores, unless the build is up to date
   quorate compile --check      show whether nodes will use compiled modules
   quorate compile --simulator  compile more modules, only for `quorate simulate`; takes a few minutes
 
@@ -46,7 +46,7 @@ def compile_(check: bool, simulator: bool) -> None:
         raise SystemExit(state is not BuildState.CURRENT)
     if state is BuildState.CURRENT:
         return
-    duration = "a few minutes" if simulator else "about 30 seconds"
+    duration = "a few minutes" if simulator else "one to two minutes on two cores"
     click.echo(f"Compiling the performance-critical modules, which takes {duration} ...")
     notice = "Simulations will be slower, but give the same results." if simulator else FALLBACK_NOTICE
     started_s = time.monotonic()
