@@ -54,7 +54,7 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
         restored = make_cluster(1, settings, services=["objects"], name=original.name)
         [node] = restored.nodes
         restore_options = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
-        assert "quorate outbound enable" in succeed(quorate("snapshot", "restore", backup, *restore_options))
+        assert "quorate task resume-outbound" in succeed(quorate("snapshot", "restore", backup, *restore_options))
         restored.start()
         account = f"http://{node.config.listen['objects']}/account/ann"
         request_json(f"{account}/remind_soon", {})
@@ -62,7 +62,7 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
         assert "outbound requests are PAUSED after a restore (1 pending)" in succeed(restored.command("status"))
         assert not received
 
-        succeed(restored.command("outbound", "enable"))
+        succeed(restored.command("task", "resume-outbound"))
         eventually(lambda: received, "the pending request is sent")
         node.stop()
         restored.start()

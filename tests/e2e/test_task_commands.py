@@ -46,7 +46,7 @@ def test_operator_retries_and_cancels_restored_dead_letters(make_cluster: MakeCl
         [node] = restored.nodes
         succeed(quorate("snapshot", "restore", backup, "--data", str(node.data), "--node", "0", "--peer", node.peer))
         restored.start()
-        succeed(restored.command("outbound", "enable"))
+        succeed(restored.command("task", "resume-outbound"))
         assert "status 401" in succeed(restored.command("task", "list"))
         listing = json.loads(succeed(restored.command("task", "list", "--state", "failed", "--json")))
         first, second = (task["id"] for task in listing["tasks"])

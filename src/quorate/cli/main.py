@@ -20,25 +20,19 @@ from quorate.common.runtime.format_version import UnknownFormatError
 SECTIONS = MappingProxyType(
     {
         "Use a cluster": ("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"),
-        "Run a cluster": (
-            "up",
-            "serve",
+        "Run a cluster": ("up", "serve", "node", "compile"),
+        "Administer a cluster": (
             "status",
             "doctor",
             "console",
-            "node",
             "member",
+            "leader",
             "service",
             "shard",
             "task",
-            "leader",
-            "snapshot",
-            "recover",
-            "outbound",
-            "log",
             "certs",
-            "compile",
         ),
+        "Back up and recover": ("snapshot", "recover", "wal"),
         "Simulate and analyze": ("demo", "simulate", "check", "compare", "availability"),
     }
 )
@@ -47,28 +41,11 @@ COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
 
 _SUBPACKAGES = MappingProxyType(
     {
-        **dict.fromkeys(("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"), "kv"),
+        **dict.fromkeys(COMMANDS, "ops"),
+        **dict.fromkeys(SECTIONS["Use a cluster"], "kv"),
+        **dict.fromkeys(SECTIONS["Simulate and analyze"], "lab"),
         **dict.fromkeys(("up", "serve", "node"), "run"),
         "doctor": "doctor",
-        **dict.fromkeys(
-            (
-                "status",
-                "console",
-                "member",
-                "service",
-                "shard",
-                "leader",
-                "snapshot",
-                "recover",
-                "outbound",
-                "log",
-                "certs",
-                "compile",
-            ),
-            "ops",
-        ),
-        "task": "objects",
-        **dict.fromkeys(("demo", "simulate", "check", "compare", "availability"), "lab"),
     }
 )
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""

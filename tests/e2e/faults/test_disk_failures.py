@@ -70,7 +70,7 @@ def test_corrupt_wal_block_is_quarantined_and_node_resyncs(cluster: Cluster) -> 
     corrupted = blocks[len(blocks) // 2]
     flip_byte(segment, corrupted.offset + BLOCK_HEADER_BYTES)
     inspected = subprocess.run(
-        [sys.executable, "-m", "quorate", "log", "inspect", os.fspath(node.data)],
+        [sys.executable, "-m", "quorate", "wal", "inspect", os.fspath(node.data)],
         capture_output=True,
         text=True,
         check=False,

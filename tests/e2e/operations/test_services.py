@@ -201,7 +201,7 @@ def test_service_that_was_enabled_again_is_restored(cluster: Cluster, tmp_path: 
     for node in cluster.nodes:
         node.kill()
     node = cluster.node(0)
-    assert re.search(r" 101 entry ", succeed(quorate("log", "inspect", str(node.data))))
+    assert re.search(r" 101 entry ", succeed(quorate("wal", "inspect", str(node.data))))
     if source == "backup":
         arguments = ("snapshot", "restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new"), "--node", "0")
         output = succeed(quorate(*arguments, "--peer", node.peer, "--config", str(node.config_path)))

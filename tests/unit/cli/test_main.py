@@ -13,8 +13,8 @@ from quorate.__main__ import run
 from quorate.cli.main import COMMANDS, main
 
 SUBCOMMANDS = (
-    "log inspect",
-    "outbound enable",
+    "wal inspect",
+    "task resume-outbound",
     *(f"task {name}" for name in ("list", "retry", "cancel")),
     *(f"member {name}" for name in ("list", "add", "promote", "remove", "replace")),
     *(f"leader {name}" for name in ("list", "transfer")),

@@ -193,7 +193,7 @@ class ClusterView:
             return []
         return [
             f"outbound requests are PAUSED after a restore ({pending:,} pending): "
-            "unless this is a rehearsal, run `quorate outbound enable`"
+            "unless this is a rehearsal, run `quorate task resume-outbound`"
         ]
 
     def rejection_warnings(self) -> list[str]:

@@ -541,7 +541,7 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
     if "objects" in recovery.services or "consul" in recovery.services:
         note += (
             "\n\nOutbound HTTP requests of objects and Consul checks are PAUSED, in case this is a rehearsal. "
-            "If this cluster replaces\nthe original one, start it and run:\n\n  quorate outbound enable"
+            "If this cluster replaces\nthe original one, start it and run:\n\n  quorate task resume-outbound"
         )
     return f"""\
 cluster {recovery.cluster} has a new id, {recovery.cluster_id}, and one member: node {recovery.node}.

@@ -3,7 +3,7 @@
 Everything is derived from the catalog's rows, so checks resume after a restart, and no second copy needs repair.
 
 - The node on which a check was registered sends its HTTP or TCP probes. For the shared agent, the leader does.
-  A cluster that was restored from a backup sends none until `quorate outbound enable`.
+  A cluster that was restored from a backup sends none until `quorate task resume-outbound`.
 - TTLs and `DeregisterCriticalServiceAfter` are timers on the leader, so a heartbeat works through any node, even if
   the check's own node is down. Their commands name the version of the check that timed out, and do nothing if a
   heartbeat precedes them in the log.

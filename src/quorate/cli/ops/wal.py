@@ -1,4 +1,4 @@
-"""`quorate log inspect`: prints and verifies the write-ahead log (WAL) of a stopped node."""
+"""`quorate wal inspect`: prints and verifies the write-ahead log (WAL) of a stopped node."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 EPILOG = """\b
 Examples:
-  quorate log inspect quorate-data/node-0
-  quorate log inspect /var/lib/quorate --verify-only && echo ok
+  quorate wal inspect quorate-data/node-0
+  quorate wal inspect /var/lib/quorate --verify-only && echo ok
 
 \b
 Record kinds:
@@ -47,12 +47,12 @@ other error is corruption, and makes this command exit with code 1.
 """
 
 
-@click.group(epilog="\b\nExamples:\n  quorate log inspect quorate-data/node-0")
-def log() -> None:
+@click.group(epilog="\b\nExamples:\n  quorate wal inspect quorate-data/node-0")
+def wal() -> None:
     """Inspect a node's write-ahead log."""
 
 
-@log.command(epilog=EPILOG)
+@wal.command(epilog=EPILOG)
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @click.option("--verify-only", is_flag=True, help="Print only errors and a summary, not the records.")
 def inspect(directory: Path, verify_only: bool) -> None:

@@ -1,4 +1,4 @@
-"""Tests for `quorate log inspect` on real WALs that are intact, corrupt, in use or missing."""
+"""Tests for `quorate wal inspect` on real WALs that are intact, corrupt, in use or missing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAYLOADS = (b"first command", b"second command", b"third command")
 
 
 def inspect(*arguments: str | Path) -> Result:
-    return CliRunner().invoke(main, ["log", "inspect", *map(str, arguments)])
+    return CliRunner().invoke(main, ["wal", "inspect", *map(str, arguments)])
 
 
 @pytest.fixture

@@ -1,4 +1,7 @@
-"""`quorate task`: lists, retries and cancels the scheduled tasks and dead letters of objects."""
+"""`quorate task`: lists, retries and cancels the scheduled tasks and dead letters of objects.
+
+It also resumes the outbound HTTP requests of objects, and Consul's probes, which a restore pauses.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.tables import render_table
-from quorate.cli.ops.member_change import submit_change
+from quorate.cli.ops.member_change import check_change_response, submit_change
 from quorate.objects.protocol.task_info import TaskInfo
 
 LIST_TIMEOUT_S = 10.0
@@ -32,7 +35,7 @@ ids_argument = click.argument("task_ids", metavar="ID...", nargs=-1, required=Tr
 
 @click.group(epilog=EPILOG)
 def task() -> None:
-    """List, retry and cancel the tasks of objects."""
+    """Manage the tasks of objects, and resume outbound requests."""
 
 
 @task.command("list", epilog=EPILOG)
@@ -75,6 +78,34 @@ def cancel(endpoints: Endpoints, task_ids: Sequence[str], as_json: bool) -> None
     An HTTP request may already have been sent.
     """
     asyncio.run(_change(endpoints, "cancel", "cancelled", task_ids, as_json))
+
+
+@task.command(
+    "resume-outbound",
+    epilog="""\b
+Examples:
+  quorate task resume-outbound
+  quorate task resume-outbound --endpoint 10.0.0.1:4181
+
+After `quorate snapshot restore` or `quorate recover`, the requests that objects schedule with later().post() are kept
+but not sent, and Consul's HTTP and TCP checks do not run. `quorate status` shows how many are pending. Do not resume
+them in a rehearsal.
+""",
+)
+@endpoint_option
+def resume_outbound(endpoints: Endpoints) -> None:
+    """Resume outbound requests after a restore.
+
+    The original cluster may already have sent or cancelled some of the pending requests.
+    """
+    asyncio.run(_resume_outbound(endpoints))
+
+
+async def _resume_outbound(endpoints: Endpoints) -> None:
+    address, _ = await find_node(endpoints)
+    status_command = format_command("status", endpoints)
+    response = await submit_change(address, endpoints.credentials, "/outbound/enable", {}, status_command)
+    check_change_response(response, dry_run=False, force=False, status_command=status_command)
 
 
 async def _fetch(endpoints: Endpoints, state: str | None, limit: int, after: str) -> tuple[list[TaskInfo], str | None]:

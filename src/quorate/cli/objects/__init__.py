@@ -1,1 +1,0 @@
-"""Commands that operate on replicated objects through the admin API."""
