@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -179,13 +180,29 @@ def _revoked_serials(directory: Path) -> list[int]:
 
 
 @certs.command("list")
+@click.option("--json", "as_json", is_flag=True, help="Print the certificates as JSON.")
 @directory_option
-def list_(directory: Path) -> None:
+def list_(directory: Path, as_json: bool) -> None:
     """List certificates with their serial numbers, expiry dates and revocations."""
     with _translate_errors(directory):
         certificates, revoked = list_certificates(directory), _revoked_serials(directory)
     if not certificates:
         raise CliError(f"{directory} contains no certificates. Start with `quorate certs authority NAME`.")
+    if as_json:
+        described = [
+            {
+                "file": str(certificate.path.relative_to(directory)),
+                "kind": certificate.identity and certificate.identity.kind,
+                "name": certificate.identity and certificate.identity.name,
+                "hosts": certificate.hosts,
+                "serial": format_serial(certificate.serial),
+                "not_after": certificate.not_after.isoformat(),
+                "revoked": certificate.serial in revoked,
+            }
+            for certificate in certificates
+        ]
+        click.echo(json.dumps({"certificates": described, "revoked_serials": [*map(format_serial, revoked)]}, indent=2))
+        return
     now = datetime.datetime.now(datetime.UTC)
     rows = [
         [

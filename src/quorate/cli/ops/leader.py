@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 import time
 
@@ -56,13 +57,38 @@ def leader() -> None:
 
 
 @leader.command("list", epilog="\b\nExamples:\n  quorate leader list\n  quorate leader list --endpoint 10.0.0.2:4181")
+@click.option("--json", "as_json", is_flag=True, help="Print the leaders as JSON.")
 @endpoint_option
-def list_leaders(endpoints: Endpoints) -> None:
+def list_leaders(endpoints: Endpoints, as_json: bool) -> None:
     """Show the leader of each group.
 
     Exits with code 1 if any group has no leader.
     """
     view = _query_formed_cluster(endpoints)
+    if as_json:
+        click.echo(json.dumps({"groups": [_group_to_dict(view, group) for group in view.group_names]}, indent=2))
+    else:
+        click.echo(_format_leaders(view))
+    if any(view.leadership(group) is None for group in view.group_names):
+        sys.exit(EXIT_FAILURE)
+
+
+def _group_to_dict(view: ClusterView, group: int) -> dict[str, object]:
+    leadership = view.leadership(group)
+    following, voters = (None, None) if leadership is None else _followers_and_voters(view, group, leadership)
+    return {
+        "group": group,
+        "service": view.group_names[group],
+        "leader": leadership and leadership.leader,
+        "term": leadership and leadership.term,
+        "ready": leadership is not None and leadership.ready,
+        "followed_by": following,
+        "voters": voters,
+        "admin": leadership and next(str(node.admin) for node in view.nodes if node.node == leadership.leader),
+    }
+
+
+def _format_leaders(view: ClusterView) -> str:
     services = view.group_names
     rows = []
     for group, service in services.items():
@@ -72,26 +98,21 @@ def list_leaders(endpoints: Endpoints) -> None:
             continue
         admin = next(node.admin for node in view.nodes if node.node == leadership.leader)
         ready = "yes" if leadership.ready else "no"
-        followers = _format_followers(view, group, leadership)
+        following, voters = _followers_and_voters(view, group, leadership)
+        followers = f"{len(following)} of {len(voters)} voters"
         rows.append([service, f"node {leadership.leader}", leadership.term_label[1], ready, followers, str(admin)])
     leaderships = [view.leadership(group) for group in services]
     term_header = term_heading(leadership.term_label[0] for leadership in leaderships if leadership is not None)
-    click.echo(
-        render_table(
-            ["service", "leader", term_header, "ready", "followed by", "admin"],
-            rows,
-            right_aligned=frozenset({term_header}),
-        )
-    )
-    if any(view.leadership(group) is None for group in services):
-        sys.exit(EXIT_FAILURE)
+    headers = ["service", "leader", term_header, "ready", "followed by", "admin"]
+    return render_table(headers, rows, right_aligned=frozenset({term_header}))
 
 
-def _format_followers(view: ClusterView, group: int, leadership: Leadership) -> str:
+def _followers_and_voters(view: ClusterView, group: int, leadership: Leadership) -> tuple[list[int], list[int]]:
+    """Return the voters that acknowledge the leader, including the leader itself, and all voters."""
     replicas = {status.node: g for status in view.statuses() for g in status.groups if g.group == group}
     voters = group_quorum(replicas[leadership.leader]).members
     following = [node for node in voters if node in replicas and replicas[node].leader == leadership.leader]
-    return f"{len(following)} of {len(voters)} voters"
+    return sorted(following), sorted(voters)
 
 
 def _query_formed_cluster(endpoints: Endpoints) -> ClusterView:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import ssl
 from pathlib import Path
@@ -124,3 +125,14 @@ def test_errors_explain_the_problem(cert_dir: Path, tmp_path: Path) -> None:
     assert "invalid host name" in certs_error(cert_dir, "node", "1", "a..b")
     (cert_dir / "ca.key").write_text("nonsense")
     assert "does not contain a readable private key" in certs_error(cert_dir, "client", "ann")
+
+
+def test_list_as_json_includes_revocations_without_a_file(cert_dir: Path) -> None:
+    certs(cert_dir, "revoke", "node-0", "--serial", "1234")
+    document = json.loads(certs(cert_dir, "list", "--json"))
+    by_file = {certificate["file"]: certificate for certificate in document["certificates"]}
+    node, certificate = by_file["node-0.pem"], load_certificate(cert_dir / "node-0.pem")
+    assert (node["kind"], node["name"], node["hosts"]) == ("node", "0", ["db1.example", "10.0.0.1"])
+    assert node["not_after"] == certificate.not_valid_after_utc.isoformat()
+    assert (node["revoked"], by_file["ca.pem"]["revoked"]) == (True, False)
+    assert {*document["revoked_serials"]} == {node["serial"], "1234"}

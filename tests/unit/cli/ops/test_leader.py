@@ -96,6 +96,25 @@ def test_list_fails_if_group_has_no_leader(groups: FakeGroups) -> None:
     assert re.search(r"^cluster +none ", result.output, re.MULTILINE)
 
 
+def test_list_as_json_has_the_same_keys_with_and_without_a_leader(groups: FakeGroups) -> None:
+    groups.leaders["cluster"] = None
+    with fake_cluster(groups.status) as admins:
+        result = leader("list", "--json", "--endpoint", admins[2])
+    assert result.exit_code == 1
+    led, leaderless = json.loads(result.output)["groups"]
+    assert led == {
+        "group": 1,
+        "service": "zookeeper",
+        "leader": 0,
+        "term": 3,
+        "ready": True,
+        "followed_by": [0, 1, 2],
+        "voters": [0, 1, 2],
+        "admin": admins[0],
+    }
+    assert leaderless == {**dict.fromkeys(led), "group": 0, "service": "cluster", "ready": False}
+
+
 def test_transfer_defaults_to_every_group(groups: FakeGroups) -> None:
     with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--endpoint", admins[2])
