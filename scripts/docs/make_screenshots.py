@@ -65,7 +65,7 @@ def running_cluster(directory: Path) -> Iterator[tuple[str, int]]:
                 sys.exit(f"the cluster did not start:\n{output_text}")
             time.sleep(0.1)
         url = re.search(r"http\S+#\S+", output_text)
-        leader = re.search(r"^\d +lead.*? (\d+) +127", output_text, re.MULTILINE)
+        leader = re.search(r"^\d +lead.*? (\d+) +\d", output_text, re.MULTILINE)
         assert url is not None and leader is not None
         yield url[0], int(leader[1])
     finally:

@@ -755,7 +755,7 @@ def test_eventual_view_works_without_a_quorum(make_cluster: MakeCluster, browser
 
 def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: list[object]) -> None:
     open_view(operator, "cluster")
-    process = re.search(r"^2 +.*? (\d+) +127", up.output(), re.MULTILINE)
+    process = re.search(r"^2 +.*? (\d+) +\d", up.output(), re.MULTILINE)
     assert process is not None
     os.kill(int(process[1]), signal.SIGKILL)
     operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()

@@ -200,22 +200,18 @@ def _parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
 def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:
     """Return ready-to-run commands that write and read a key in one enabled service, and then kill its leader."""
     service = example_service(configs[0].services)
-    address = configs[0].listen[service]
-    if service == "etcd":
-        url = _url_flag([str(config.listen[service]) for config in configs])
-        commands = [f"{program_name()} put greeting hello{url}", f"{program_name()} get greeting{url}"]
-    elif service == "zookeeper":
-        url = f"zookeeper://{','.join(str(config.listen[service]) for config in configs)}"
-        commands = [f"{program_name()} put /greeting hello --url {url}", f"{program_name()} get /greeting --url {url}"]
-    elif service == "consul":
-        url = f"http://{address}/v1/kv/greeting"
-        commands = [f"curl -X PUT -d hello {url}", f"curl '{url}?raw'"]
+    if service in ("etcd", "zookeeper", "consul"):
+        key = "/greeting" if service == "zookeeper" else "greeting"
+        url = _url_flag(service, [str(config.listen[service]) for config in configs])
+        commands = [f"{program_name()} put {key} hello{url}", f"{program_name()} get {key}{url}"]
     else:
         commands = [status_command(configs[0].listen.admin, data)]
     return format_suggestions(commands, leader_pid)
 
 
-def _url_flag(endpoints: Sequence[str]) -> str:
+def _url_flag(service: str, endpoints: Sequence[str]) -> str:
+    if service != "etcd":
+        return f" --url {service}://{','.join(endpoints)}"
     # Clients connect to this address by default. Their constant is not used here, because it is slow to import.
     is_default = endpoints[0] == f"127.0.0.1:{SERVICES['etcd'].port}"
     return "" if is_default else f" --url {','.join(endpoints)}"

@@ -230,7 +230,7 @@ def test_set_option_is_validated_and_applied(tmp_path: Path) -> None:
         ({"zookeeper": 2181, "etcd": 2379}, "quorate get greeting"),
         ({"etcd": 2479}, "quorate get greeting --url 127.0.0.1:2479,127.0.0.1:2480"),
         ({"zookeeper": 2181}, "quorate get /greeting --url zookeeper://127.0.0.1:2181,127.0.0.1:2182"),
-        ({"consul": 8500}, "curl 'http://127.0.0.1:8500/v1/kv/greeting?raw'"),
+        ({"consul": 8500}, "quorate get greeting --url consul://127.0.0.1:8500,127.0.0.1:8501"),
     ],
 )
 def test_next_steps_are_three_commands_for_an_enabled_service(
