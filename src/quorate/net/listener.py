@@ -12,8 +12,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from types import SimpleNamespace
+from contextlib import contextmanager
 from typing import Any, Final
 
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
@@ -75,7 +74,7 @@ class Listener:
                 credentials, self._input_scheduler, self._protocol_factory, self._handshake_timeout_s
             )
         loop = asyncio.get_running_loop()
-        backlog = _backlog_for_one_accept(loop) if _accepts_whole_backlog(loop) else self._backlog
+        backlog = 1 if _accepts_whole_backlog(loop) else self._backlog
         try:
             # With start_serving=True, asyncio yields after it has bound the port, and a cancellation leaks the socket.
             self._server = await loop.create_server(self._on_accepted, host, port, backlog=backlog, start_serving=False)
@@ -164,27 +163,10 @@ def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether the loop calls `accept` up to `backlog` times per iteration, as asyncio's own loop does.
 
     Without free file descriptors, each of these calls logs a traceback and starts a retry timer, and the retries
-    multiply until the loop does nothing else. Such a loop is therefore given a backlog that allows one call, and the
-    socket gets the real one afterwards.
+    multiply until the loop does nothing else. Such a loop is therefore given a backlog of 1, and the socket gets the
+    real one afterwards. That allows one call, or two since a patch release of Python 3.13.
     """
     return isinstance(loop, asyncio.SelectorEventLoop)
-
-
-def _backlog_for_one_accept(loop: Any) -> int:
-    """Return the backlog with which asyncio's loop calls `accept` once per iteration.
-
-    A patch release of Python 3.13 changed the number of calls from `backlog` to `backlog + 1`, so this function counts
-    them instead of comparing versions.
-    """
-    calls: list[None] = []
-
-    def accept() -> None:
-        calls.append(None)
-        raise BlockingIOError
-
-    with suppress(AttributeError, TypeError):  # The method is private, and may change.
-        loop._accept_connection(None, SimpleNamespace(accept=accept), backlog=0)
-    return 0 if calls else 1
 
 
 @contextmanager

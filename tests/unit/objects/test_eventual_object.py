@@ -28,6 +28,7 @@ from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, decode_chan
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, RunTransaction
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor
+from tests.support.interpreters import simulate_untested_interpreter
 
 KEPT: list[crdt.Counter] = []
 
@@ -163,7 +164,13 @@ def test_batch_equals_its_successful_calls_run_singly(batch: list[Call]) -> None
     assert len(batched) == len(single)
 
 
-def test_kept_field_cannot_be_changed_by_a_later_call() -> None:
+@pytest.mark.parametrize("is_tested_interpreter", [True, False])
+def test_kept_field_cannot_be_changed_by_a_later_call(
+    monkeypatch: pytest.MonkeyPatch, is_tested_interpreter: bool
+) -> None:
+    if not is_tested_interpreter:
+        simulate_untested_interpreter(monkeypatch)
+    KEPT.clear()
     entries: Entries = {}
     in_batch = run(entries, call("keep"), call("change_kept"), call("view")).results[1]
     assert in_batch.problem is not None

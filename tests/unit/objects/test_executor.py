@@ -38,6 +38,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.inline import InlineWorker
+from tests.support.interpreters import simulate_untested_interpreter
 from tests.support.paths import ROOT
 
 RESUME, HAS_RUNG = threading.Event(), threading.Event()
@@ -328,7 +329,14 @@ def test_thread_started_by_a_method_cannot_change_the_state() -> None:
     run_scenario(scenario, UserCode([Alarm]))
 
 
-def test_leaked_reference_to_an_object_cannot_change_the_state() -> None:
+@pytest.mark.parametrize("is_tested_interpreter", [True, False])
+def test_leaked_reference_to_an_object_cannot_change_the_state(
+    monkeypatch: pytest.MonkeyPatch, is_tested_interpreter: bool
+) -> None:
+    if not is_tested_interpreter:
+        simulate_untested_interpreter(monkeypatch)
+    REGISTRY.clear()
+
     async def scenario(node: FakeNode) -> None:
         one, other = ObjectName("alarm", "1"), ObjectName("alarm", "2")
         state = object_type_of(Alarm).encode_state(Alarm(rings=5))

@@ -8,6 +8,9 @@ The event loop's thread runs no signal handlers, so it supervises the caller ins
 `__exit__` on the interpreter's stack and drops it when the statement ends, however that happens. `tracked_exit` makes
 that a new object for each statement, and the loop polls whether it still exists. A finalizer would run in the caller's
 thread, where a signal could interrupt it too.
+
+This depends on CPython's opcodes and reference counts, and a wrong answer would release a lock that is still in use.
+Statements are therefore tracked only on tested interpreters. On others, a signal in that short window can leak a lock.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from opcode import opmap
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from quorate.client.concurrency.portal import Portal
+from quorate.common.runtime.interpreter import is_tested_interpreter
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., object])
@@ -66,6 +70,8 @@ class _TrackedExit:
             return self._method
         # Unlike a bound method, a partial stays alive during its call, and no frame of a traceback refers to it.
         bound = partial(self._method, instance)
+        if not is_tested_interpreter():
+            return bound
         caller = sys._getframe().f_back
         # Code that looks up `__exit__` itself may drop the result while the lock is still in use.
         if caller is not None and caller.f_code.co_code[caller.f_lasti] in _WITH_OPCODES:
@@ -86,7 +92,7 @@ def tracked_exit(method: F) -> F:
 
 
 def current_statement(manager: object) -> WithStatement | None:
-    """Return the `with` statement that is entering `manager`, or None if `__enter__` was called in another way."""
+    """Return the `with` statement that is entering `manager`, or None if there is none or it is not tracked."""
     statement: WithStatement | None = vars(_PENDING_STATEMENT).pop("statement", None)
     return statement if statement is not None and statement.is_running and statement.manager_id == id(manager) else None
 

@@ -11,6 +11,7 @@ A collection takes about 0.2 microseconds per object, and a node may hold millio
    one, the node transfers its leadership, so that the cluster keeps serving.
 
 Only `quorate node` does this.  The objects worker and nodes embedded in an application use Python's default collector.
+So does a node on an untested interpreter, whose generations may differ. `bench/gc_pauses.py` measures the pauses.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final
+
+from quorate.common.runtime.interpreter import is_tested_interpreter
 
 GEN0_THRESHOLD: Final = 25_000
 GEN1_THRESHOLD: Final = 2
@@ -37,7 +40,8 @@ MAX_FULL_INTERVAL_S: Final = 3_600.0
 
 def tune_collector() -> None:
     """Turn off automatic collection of the old generation for the whole process. `GcScheduler` schedules it instead."""
-    gc.set_threshold(GEN0_THRESHOLD, GEN1_THRESHOLD, GEN2_THRESHOLD_NEVER)
+    if is_tested_interpreter():
+        gc.set_threshold(GEN0_THRESHOLD, GEN1_THRESHOLD, GEN2_THRESHOLD_NEVER)
 
 
 class GcScheduler:
@@ -60,7 +64,9 @@ class GcScheduler:
         """Keeps nodes that were started together from pausing at the same time."""
 
     async def run(self) -> None:
-        """Collect periodically until cancelled."""
+        """Collect periodically until cancelled. Return at once on an untested interpreter."""
+        if not is_tested_interpreter():
+            return
         loop = asyncio.get_running_loop()
         last_old_s = last_full_s = loop.time()
         while True:
@@ -85,6 +91,8 @@ class GcScheduler:
 
     def collect_all(self) -> None:
         """Free all cycles, including frozen ones, and freeze the survivors."""
+        if not is_tested_interpreter():
+            return  # `run` would never unfreeze the survivors.
         gc.unfreeze()
         self._full_pause_s = self._collect()
         gc.freeze()

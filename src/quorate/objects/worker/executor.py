@@ -7,6 +7,9 @@ request the same work again.
 Recently used instances are cached, so the node need not send an object's state with every batch. After a failed call,
 the instance is decoded again from its last good state, which discards the call's changes. Eventually consistent
 objects are not cached, and a failed call is undone with the journal of their `EntryStore`.
+
+Reference counts reveal whether a method kept a reference to its object. On an untested interpreter, the executor
+assumes that every method did, and gives each call a fresh instance.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.interpreter import is_tested_interpreter
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import TypeMismatchError
 from quorate.crdt.context import Dot
@@ -124,6 +128,7 @@ class UserCodeExecutor:
         self._code = code
         self._environment = environment
         self._send_to_node = send
+        self._can_count_references = is_tested_interpreter()
         self._cache: dict[ObjectName, _CachedObject] = {}
         self._cache_bytes = 0
         self._last_cache_tag = environment.random_bits(62)
@@ -281,7 +286,8 @@ class UserCodeExecutor:
             return CallResult(problem=decoded)
         method, args, kwargs = decoded
         cached.instance._revision = revision
-        thread_count, reference_count = threading.active_count(), sys.getrefcount(cached.instance)
+        thread_count = threading.active_count()
+        reference_count = sys.getrefcount(cached.instance) if self._can_count_references else None
         previous_caller = CALLER.set(call.caller or None)
         try:
             value = method.encode_result(method.run(cached.instance, *args, **kwargs))
@@ -308,7 +314,11 @@ class UserCodeExecutor:
             CALLER.reset(previous_caller)
         has_changed = state != cached.state
         cached.state = state
-        if threading.active_count() > thread_count or sys.getrefcount(cached.instance) > reference_count:
+        if (
+            reference_count is None
+            or threading.active_count() > thread_count
+            or sys.getrefcount(cached.instance) > reference_count
+        ):
             # The method started a thread or kept a reference to its object, for example in a global. The instance could
             # now change at any time, so later calls get a fresh one.
             cached.instance = object_type.decode_state(target.key, 0, state)
@@ -325,9 +335,9 @@ class UserCodeExecutor:
         results: list[CallResult] = []
         for index, call in enumerate(batch.calls):
             environment.on_progress(batch.work_id, index)
-            reference_count = sys.getrefcount(store)
+            reference_count = sys.getrefcount(store) if self._can_count_references else None
             result = self._run_eventual_call(object_type, batch.target.key, store, call)
-            if sys.getrefcount(store) > reference_count:
+            if reference_count is None or sys.getrefcount(store) > reference_count:
                 # The method kept its object or a field, for example in a global or a thread. A later change through
                 # that reference must not become part of another call.
                 store = store.freeze_and_copy()

@@ -17,6 +17,7 @@ import quorate
 from quorate.client.concurrency import handoff
 from quorate.client.recipes.semaphore import Permit
 from tests.support.e2e.cluster import eventually
+from tests.support.interpreters import simulate_untested_interpreter
 
 # A caller that is interrupted right after it has created a coroutine cannot close it.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -195,3 +196,15 @@ def test_generator_keeps_lock_while_garbage_collector_closes_it(client: quorate.
         gc.enable()
     assert held == [True]
     assert not lock.holders()
+
+
+@pytest.mark.parametrize("kind", RECIPES)
+def test_with_block_holds_and_releases_on_an_untested_interpreter(
+    client: quorate.Client, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    simulate_untested_interpreter(monkeypatch)
+    prefix = f"quorate/{kind}/untested"
+    with pytest.raises(SignalTimeoutError), RECIPES[kind](client, "untested"):
+        assert [*client.scan(prefix)]
+        raise SignalTimeoutError
+    eventually(lambda: not [*client.scan(prefix)], "the key is released")

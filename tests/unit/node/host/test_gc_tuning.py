@@ -23,6 +23,7 @@ from quorate.node.host.gc_tuning import (
     collect_young_if_large,
     tune_collector,
 )
+from tests.support.interpreters import simulate_untested_interpreter
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
@@ -111,3 +112,12 @@ def test_leader_transfers_leadership_only_before_a_long_pause(pause_s: float, is
     cluster.simulation.run(cluster.machine(leader), cluster.nodes[leader].prepare_for_pause(pause_s))
     assert (cluster.wait_for_leader() != leader) == is_transferred
     cluster.close()
+
+
+def test_collector_of_an_untested_interpreter_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulate_untested_interpreter(monkeypatch)
+    monkeypatch.setattr("quorate.node.host.gc_tuning.gc", None)  # Any use of the collector raises.
+    tune_collector()
+    scheduler = GcScheduler(asyncio.sleep)
+    scheduler.collect_all()
+    asyncio.run(scheduler.run())

@@ -1,0 +1,31 @@
+"""Defines the interpreters on which Quorate may rely on CPython's implementation details.
+
+Three modules use such details, and each has a fallback for every other interpreter:
+
+- `quorate.client.concurrency.handoff` reads opcodes and reference counts. Otherwise, `__exit__` is an ordinary method.
+- `quorate.objects.worker.executor` reads reference counts. Otherwise, every call gets a newly decoded instance.
+- `quorate.node.host.gc_tuning` schedules the collector's generations. Otherwise, the default collector runs.
+
+To add a version, extend the range, and run the tests and `bench/gc_pauses.py` on that version.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+OLDEST_TESTED_VERSION: Final = (3, 11)
+NEWEST_TESTED_VERSION: Final = (3, 14)
+
+
+def is_tested_interpreter() -> bool:
+    """Return whether this is a tested version of CPython with the GIL.
+
+    A free-threaded build is untested even while its GIL is enabled, because its reference counting and its garbage
+    collector differ.
+    """
+    return (
+        sys.implementation.name == "cpython"
+        and OLDEST_TESTED_VERSION <= sys.version_info[:2] <= NEWEST_TESTED_VERSION
+        and "t" not in getattr(sys, "abiflags", "t")  # Windows has no ABI flags, and is untested.
+    )
