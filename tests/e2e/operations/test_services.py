@@ -236,7 +236,7 @@ def test_up_follows_the_services_across_a_restart(tmp_path: Path) -> None:
         assert up.stop() == 0
         up.start("--services", "zookeeper")
         banner = up.wait_until_ready()
-        assert f"127.0.0.1:{up.ports['etcd'] + 2}" in banner and "zkCli" not in banner
+        assert f" {up.ports['etcd'] + 2} " in banner and "zookeeper" not in banner
         assert run("get", "greeting") == "hello"
         assert "zookeeper" not in run("status")
     finally:
