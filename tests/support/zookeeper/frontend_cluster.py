@@ -12,6 +12,7 @@ import logging
 import random
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 from quorate.common.runtime.random_source import RandomSource
@@ -175,6 +176,19 @@ class Cluster:
     def hold(self) -> None:
         """Stop applying commands until `release` is called."""
         self.held = True
+
+    @contextmanager
+    def pending_delayed(self) -> Iterator[None]:
+        """Keep the pending commands out of the log during the block, so that later commands overtake them."""
+        delayed = self._take_pending()
+        yield
+        self._log[:0] = delayed
+
+    async def stall(self, duration_s: float) -> None:
+        """Skip all ticks for `duration_s` and then tick at once, as a process does after it was paused."""
+        self._ticker.cancel()
+        await asyncio.sleep(duration_s)
+        self._tick()
 
     def hold_when(self, condition: Callable[[], bool]) -> None:
         """Stop applying commands once `condition` is true after a call to a store, possibly mid-command."""

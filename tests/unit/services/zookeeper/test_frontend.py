@@ -346,13 +346,12 @@ def test_disk_full_rejection_is_returned_in_request_order() -> None:
             cluster.hold()
             raw.send_create(1, b"/a")
             await asyncio.sleep(0.1)
-            pending = cluster._take_pending()
-            raw.send_create(2, b"/b")
-            await asyncio.sleep(0.1)
-            cluster.reject_pending(RejectReason.DISK_FULL)
-            raw.send_get(3, b"/b")
-            assert await raw.is_silent()
-            cluster._log[:0] = pending
+            with cluster.pending_delayed():
+                raw.send_create(2, b"/b")
+                await asyncio.sleep(0.1)
+                cluster.reject_pending(RejectReason.DISK_FULL)
+                raw.send_get(3, b"/b")
+                assert await raw.is_silent()
             cluster.release()
             replies = [await raw.reply() for _ in range(3)]
             assert [(xid, code) for xid, _, code, _ in replies] == [

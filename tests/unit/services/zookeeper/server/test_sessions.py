@@ -116,15 +116,14 @@ def test_former_owner_replies_to_in_flight_writes_before_rejecting_later_request
             cluster.hold()
             first.send_create(1, b"/late")
             await asyncio.sleep(0.1)
-            in_flight = cluster._take_pending()
-            second = await RawClient.dial(cluster.endpoints[1])
-            second.send_frame(ConnectRequest(0, 10_000, first.session, first.password).encode())
-            await asyncio.sleep(0.1)
-            cluster.release()
-            assert len(await second.frame()) == 37
-            first.send(2, Op.EXISTS, EXISTS_ROOT)
-            assert await first.is_silent()
-            cluster._log[:0] = in_flight
+            with cluster.pending_delayed():
+                second = await RawClient.dial(cluster.endpoints[1])
+                second.send_frame(ConnectRequest(0, 10_000, first.session, first.password).encode())
+                await asyncio.sleep(0.1)
+                cluster.release()
+                assert len(await second.frame()) == 37
+                first.send(2, Op.EXISTS, EXISTS_ROOT)
+                assert await first.is_silent()
             if outcome == "applied":
                 cluster.release()
             else:
@@ -460,10 +459,8 @@ def test_leader_stall_does_not_expire_sessions(stall_s: float) -> None:
             raw = await RawClient.open(cluster.endpoints[0], 1_000)
             # The client is idle for most of its timeout, and then the process stalls.
             await asyncio.sleep(0.9)
-            cluster._ticker.cancel()
             # Data that the client sends during the stall stays in the socket, and the tick runs first afterwards.
-            await asyncio.sleep(stall_s)
-            cluster._tick()
+            await cluster.stall(stall_s)
             await ping(raw)
 
     on_simulated_loop(work)
@@ -473,11 +470,8 @@ def test_leader_with_constantly_late_ticks_still_expires_sessions() -> None:
     async def work() -> None:
         async with Cluster(1) as cluster:
             await RawClient.open(cluster.endpoints[0], 1_000)
-            cluster._ticker.cancel()
             for _ in range(30):
-                await asyncio.sleep(0.15)
-                cluster._tick()
-                cluster._ticker.cancel()
+                await cluster.stall(0.15)
             assert not cluster.nodes[1].store.sessions
 
     on_simulated_loop(work)
