@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorate.cli.common.errors import EXIT_CORRUPT_DATA, EXIT_INVALID_CONFIG
-from quorate.cli.run.node_log import tail, trim_log
 
 STOP_GRACE_S = 10.0
 """How long nodes may take to stop before they are killed."""
@@ -25,6 +24,9 @@ MAX_BACKOFF_S = 30.0
 BACKOFF_RESET_AFTER_S = 20.0
 """The backoff is reset after a node has run this long. Otherwise it doubles with each restart."""
 
+MAX_LOG_BYTES = 16 << 20
+"""A log that exceeds this size is trimmed to `RETAINED_BYTES`."""
+RETAINED_BYTES = 4 << 20
 LOG_TAIL_LINES = 5
 LOG_CHECK_INTERVAL_S = 10.0
 """The interval between checks of the size of the node logs."""
@@ -206,3 +208,32 @@ async def _wait_first(
     for task, awaitable in zip(tasks, awaitables, strict=True):
         if task is not awaitable:
             task.cancel()
+
+
+def tail(log: Path, line_count: int) -> list[str]:
+    """Return the last lines of a log, replacing any invalid UTF-8."""
+    return _read_last_bytes(log, 200 * line_count).decode("utf-8", "replace").splitlines()[-line_count:]
+
+
+def trim_log(log: Path) -> None:
+    """Keep only the end of a log that exceeds `MAX_LOG_BYTES`. This needs no free space, so it works on a full disk.
+
+    The node keeps the file open as its stdout and stderr, so that even a crashing interpreter can write to it. The log
+    is therefore truncated in place instead of rotated. It is open in append mode, so the node continues at the new end.
+    Lines that are written concurrently may be lost, or may appear before the retained lines.
+
+    Raises:
+        OSError: The file cannot be read or written.
+    """
+    if log.stat().st_size <= MAX_LOG_BYTES:
+        return
+    retained = _read_last_bytes(log, RETAINED_BYTES)
+    os.truncate(log, 0)
+    with log.open("ab") as file:
+        file.write(retained[retained.find(b"\n") + 1 :])
+
+
+def _read_last_bytes(log: Path, size: int) -> bytes:
+    with log.open("rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - size))
+        return file.read(size)

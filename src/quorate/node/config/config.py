@@ -21,7 +21,7 @@ import re
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field, is_dataclass, replace
 from pathlib import Path
 from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
@@ -29,7 +29,6 @@ from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
-from quorate.node.config.backup import BackupConfig, read_backup
 from quorate.node.config.log import read_log
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, keys_of, render_section, toml_value
@@ -50,6 +49,7 @@ from quorate.node.config.security import TlsConfig as TlsConfig
 from quorate.services.config import ServiceConfig
 from quorate.services.registry import CLIENT_LISTENERS, DEFAULT_SERVICES, SERVICES, listeners_of
 from quorate.services.settings import REDACTED, ClientLimits, int_setting
+from quorate.storage.s3 import URL_PATTERN, is_url
 
 SettingValue: TypeAlias = str | int
 
@@ -182,6 +182,22 @@ class PlacementConfig:
     """Seconds for which a node must be unreachable before its replicas of shards are rebuilt on other nodes. 0 means
     never. Use the same value on every node.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class BackupConfig:
+    """The `[backup]` section: scheduled backups. Use the same values on every node."""
+
+    destination: str = ""
+    """An existing directory, or `s3://BUCKET/PREFIX`, which needs the `s3` extra. If unset, nothing is scheduled."""
+    interval_s: int = int_setting(3_600, 1, 366 * 86_400)
+    """Seconds between backups."""
+    keep: int = int_setting(24, 1, 100_000)
+    """The number of backups to keep. Older ones are deleted after each successful backup."""
+    timeout_s: int = int_setting(1_800, 1, 86_400)
+    """Seconds after which an unfinished backup fails."""
+    s3_endpoint: str = ""
+    """The URL of an S3-compatible server. Defaults to `AWS_ENDPOINT_URL`, or to Amazon S3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -557,7 +573,7 @@ class _NodeConfigReader(SettingsReader):
         timing = self.read_fields("timing", TimingConfig)
         limits = self.read_fields("limits", LimitsConfig)
         storage = self.read_fields("storage", StorageConfig)
-        placement, backup = self._read_placement(), read_backup(self)
+        placement, backup = self._read_placement(), self._read_backup()
         service_configs = self._read_service_configs(services or (), limits)
         tls, tls_overrides = read_tls(self)
         secret_file = (
@@ -669,6 +685,27 @@ class _NodeConfigReader(SettingsReader):
             return join
         self.report_invalid("join", join, "must be true (join an existing cluster) or false (bootstrap a new one)")
         return None
+
+    def _read_backup(self) -> BackupConfig:
+        """Read the `[backup]` section, and make a directory absolute."""
+        config = self.read_fields("backup", BackupConfig) or BackupConfig()
+        destination = config.destination
+        for key, url in (("destination", destination), ("s3_endpoint", config.s3_endpoint)):
+            # Observers can read the settings in the node's status. An AWS secret key may contain slashes.
+            if re.match(r"\w+://[^/]*(:.*)?@", url):
+                advice = "must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead"
+                self.report_invalid(f"backup.{key}", REDACTED, advice)
+                return config
+        if config.s3_endpoint and not re.match(r"https?://[^/]", config.s3_endpoint):
+            self.report_invalid("backup.s3_endpoint", config.s3_endpoint, "must start with https:// or http://")
+        if not destination:
+            if config != BackupConfig():
+                self.report_missing("backup.destination", "give a directory or s3://BUCKET/PREFIX")
+        elif not is_url(destination):
+            return replace(config, destination=str(self.read_path("backup.destination", destination, "directory")))
+        elif not URL_PATTERN.fullmatch(destination):
+            self.report_invalid("backup.destination", destination, "must be a directory or s3://BUCKET/PREFIX")
+        return config
 
     def _read_members(self) -> dict[int, Address]:
         if isinstance(text := self.tree.get("members"), str):

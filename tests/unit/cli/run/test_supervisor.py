@@ -14,8 +14,7 @@ from typing import ParamSpec
 
 import pytest
 
-from quorate.cli.run.node_log import MAX_LOG_BYTES, tail
-from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
+from quorate.cli.run.supervisor import MAX_LOG_BYTES, NodeLaunchSpec, Supervisor, tail, trim_log
 from tests.support.e2e.cluster import eventually
 
 Parameters = ParamSpec("Parameters")
@@ -203,7 +202,7 @@ def test_nodes_exit_when_supervisor_is_killed(tmp_path: Path) -> None:
     program = f"""
 import asyncio, sys
 from pathlib import Path
-from quorate.cli.run.node_log import tail
+from quorate.cli.run.supervisor import tail
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 
 async def main():
@@ -251,3 +250,31 @@ async def test_long_node_log_is_trimmed(tmp_path: Path, monkeypatch: pytest.Monk
     supervisor.stop()
     assert await run_task
     assert tail(command.log, 2) == ["line", "line"]
+
+
+def test_tail_returns_last_lines_and_replaces_invalid_utf8(tmp_path: Path) -> None:
+    file = tmp_path / "log"
+    file.write_bytes(b"".join(b"line %d \xff\n" % number for number in range(1000)))
+    assert tail(file, 2) == ["line 998 \ufffd", "line 999 \ufffd"]
+    file.write_bytes(b"")
+    assert tail(file, 2) == []
+
+
+def test_long_log_is_trimmed_while_writer_has_it_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cli.run.supervisor.MAX_LOG_BYTES", 20)
+    monkeypatch.setattr("quorate.cli.run.supervisor.RETAINED_BYTES", 10)
+    log = tmp_path / "node.log"
+    with log.open("ab", buffering=0) as node:
+        node.write(b"first\nsecond\nthird.\n")
+        trim_log(log)
+        assert log.read_bytes() == b"first\nsecond\nthird.\n", "a log within the limit must not be trimmed"
+        node.write(b"4\n")
+        trim_log(log)
+        node.write(b"fifth\n")
+        assert log.read_bytes() == b"third.\n4\nfifth\n", (
+            "trimming must keep whole lines, and the writer must continue at the end"
+        )
+        node.write(b"one line that is longer than all that is kept")
+        trim_log(log)
+        assert log.read_bytes() == b"at is kept"
+    assert list(tmp_path.iterdir()) == [log]
