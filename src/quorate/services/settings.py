@@ -22,6 +22,12 @@ def path_setting(description: str, *, required: str = "") -> Any:
     return field(default=None, metadata={"path": description, "required": required})
 
 
+def name_setting(max_length: int) -> Any:
+    """Declare an optional name, which consists of the characters that are safe in host names and labels."""
+    expected = f"up to {max_length} letters, digits, '.', '_' or '-'"
+    return field(default="", metadata={"pattern": f"[A-Za-z0-9._-]{{0,{max_length}}}", "expected": expected})
+
+
 def secret_setting() -> Any:
     """Declare a string setting that is empty by default, and whose value the node's status does not show."""
     return field(default="", repr=False, metadata={"is_secret": True})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 
@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 class LogConfig:
     """The `[log]` section: the messages that a node writes to standard error."""
 
-    level: str = "info"
+    level: str = field(default="info", metadata={"choices": ("info", "warning", "error")})
     """The minimum severity of the messages to log: `info`, `warning` or `error`."""
-    format: str = "text"
+    format: str = field(default="text", metadata={"choices": ("text", "json")})
     """Either `text`, or `json` for one JSON object per line."""
 
 

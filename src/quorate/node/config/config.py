@@ -29,9 +29,8 @@ from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
-from quorate.node.config.log import read_log
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
-from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, keys_of, render_section, toml_value
+from quorate.node.config.reader import SettingsReader, keys_of, render_section, toml_value
 from quorate.node.config.security import (
     LISTENERS,
     TLS_LISTENERS,
@@ -39,16 +38,13 @@ from quorate.node.config.security import (
     AuditConfig,
     exposure_problem,
     is_loopback,
-    read_admin,
-    read_audit,
     read_insecure,
     read_tls,
-    render_security,
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
 from quorate.services.config import ServiceConfig
 from quorate.services.registry import CLIENT_LISTENERS, DEFAULT_SERVICES, SERVICES, listeners_of
-from quorate.services.settings import REDACTED, ClientLimits, int_setting
+from quorate.services.settings import REDACTED, ClientLimits, int_setting, name_setting, path_setting
 from quorate.storage.s3 import URL_PATTERN, is_url
 
 SettingValue: TypeAlias = str | int
@@ -75,6 +71,7 @@ class ConfigError(Exception):
 
 
 DEFAULT_ADMIN = Address("127.0.0.1", 4181)
+_CLUSTER_NAME_RULE = "1 to 64 letters, digits, '.', '_' or '-', the same on every node of the cluster"
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,11 +166,11 @@ class StorageConfig:
 class PlacementConfig:
     """The `[placement]` section: where this node runs, which decides where the replicas of shards are placed."""
 
-    host: str = ""
+    host: str = name_setting(253)
     """A name for this node's machine. The replicas of a shard are on different hosts. If unset, the node counts as a
     host of its own.
     """
-    zone: str = ""
+    zone: str = name_setting(253)
     """A name for this node's rack, data center or availability zone. With three or more zones, every shard survives the
     loss of one. With two, every shard has replicas in both, but loses its quorum with the zone that holds more of them.
     If unset, the host counts as a zone of its own.
@@ -212,7 +209,13 @@ class NodeConfig:
         ```
     """
 
-    cluster: str
+    cluster: str = field(
+        metadata={
+            "pattern": "[A-Za-z0-9._-]{1,64}",
+            "expected": _CLUSTER_NAME_RULE,
+            "required": f"give the cluster a name of {_CLUSTER_NAME_RULE}",
+        }
+    )
     """The cluster's name: 1 to 64 letters, digits, `.`, `_` or `-`. It must be the same on every node, because nodes
     reject peers with another cluster name.
     """
@@ -220,7 +223,9 @@ class NodeConfig:
     """This node's ID. It must be one of the keys of `members`. `QUORATE_NODE` may also be the name of a StatefulSet's
     pod: `quorate-2` means 2.
     """
-    data: Path
+    data: Path = field(
+        metadata={"path": "directory", "required": "specify the directory for this node's WAL and snapshots"}
+    )
     """The data directory, which holds this node's WAL and snapshots. A relative path is resolved against the
     configuration file's directory.
     """
@@ -264,7 +269,7 @@ class NodeConfig:
         default_factory=lambda: MappingProxyType({}), metadata={"is_key": False}
     )
     """The `[tls.LISTENER]` sections, by listener name. Each inherits the keys that it omits from `[tls]`."""
-    secret_file: Path | None = None
+    secret_file: Path | None = path_setting("file")
     """The path of a file with a secret, at least 32 characters long, that all nodes share. If set, peers must prove
     that they know the secret before they are admitted. The file must not be world-readable.
     """
@@ -276,7 +281,7 @@ class NodeConfig:
     admin: AdminConfig = field(default_factory=AdminConfig)
     audit: AuditConfig = field(default_factory=AuditConfig)
     log: LogConfig = field(default_factory=LogConfig)
-    name: str = ""
+    name: str = name_setting(64)
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
     placement: PlacementConfig = PlacementConfig()
     backup: BackupConfig = field(default_factory=BackupConfig)
@@ -442,9 +447,7 @@ def make_config(
             target[name] = _parse_override(dotted_key, value) if isinstance(value, str) else value
     reader = _NodeConfigReader(tree, directory or Path())
     config = reader.read()
-    if config is not None:
-        reader.check_required_certificates(config)
-    if config is None or reader.problems:
+    if config is None:
         raise ConfigError(source, reader.problems)
     return config
 
@@ -510,18 +513,22 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
     sections = {name: getattr(config, name) for name in _NODE_SECTIONS} | dict(config.service_configs)
     for name, section in sections.items():
         lines += render_section(name, section, type(section)())
-    lines += render_section("log", config.log, LogConfig())
-    lines += render_security(config.tls, config.tls_overrides, config.admin, config.audit)
+    lines += render_section("tls", config.tls, None)
+    for listener, tls in config.tls_overrides.items():
+        lines += render_section(f"tls.{listener}", tls, config.tls)
     return "\n".join(lines) + "\n"
 
 
-_NODE_SECTIONS = MappingProxyType(
+_NODE_SECTIONS: Mapping[str, type] = MappingProxyType(
     {
         "timing": TimingConfig,
         "limits": LimitsConfig,
         "storage": StorageConfig,
         "placement": PlacementConfig,
         "backup": BackupConfig,
+        "admin": AdminConfig,
+        "audit": AuditConfig,
+        "log": LogConfig,
     }
 )
 _SECTION_TYPES: Mapping[str, type] = MappingProxyType(
@@ -529,25 +536,10 @@ _SECTION_TYPES: Mapping[str, type] = MappingProxyType(
         **_NODE_SECTIONS,
         **{name: spec.config_type for name, spec in SERVICES.items()},
         **dict.fromkeys(("tls", *(f"tls.{listener}" for listener in TLS_LISTENERS)), TlsConfig),
-        "admin": AdminConfig,
-        "audit": AuditConfig,
-        "log": LogConfig,
     }
 )
 _KNOWN_KEYS = (
-    *(
-        "cluster",
-        "node",
-        "name",
-        "data",
-        "protocol",
-        "services",
-        "join",
-        "secret_file",
-        "insecure",
-        "members",
-        "listen",
-    ),
+    *(key.name for key in keys_of(NodeConfig) if key.name not in _SECTION_TYPES),
     *(f"listen.{name}" for name in LISTENERS),
     *(f"{section}.{key.name}" for section, section_type in _SECTION_TYPES.items() for key in keys_of(section_type)),
     *_SECTION_TYPES,
@@ -560,74 +552,35 @@ class _NodeConfigReader(SettingsReader):
     """Validates parsed TOML in one pass and builds a `NodeConfig`, collecting every problem."""
 
     def read(self) -> NodeConfig | None:
+        """Return the configuration, or None if there are problems."""
         self._check_unknown_keys(self.tree)
-        cluster = self._read_cluster()
-        members = self._read_members()
-        node = self._read_node(members)
-        name = self._read_name()
-        data = self._read_data_dir()
-        join = self._read_join()
-        services = self._read_services()
-        protocol = self._read_protocol(services or tuple(SERVICES), 0 if join else len(members))
-        listen = self._read_listen(members.get(node) if node is not None else None, services or ())
-        timing = self.read_fields("timing", TimingConfig)
-        limits = self.read_fields("limits", LimitsConfig)
-        storage = self.read_fields("storage", StorageConfig)
-        placement, backup = self._read_placement(), self._read_backup()
-        service_configs = self._read_service_configs(services or (), limits)
-        tls, tls_overrides = read_tls(self)
-        secret_file = (
-            self.read_path("secret_file", self.tree["secret_file"], "file") if "secret_file" in self.tree else None
-        )
-        insecure, admin, audit, log = read_insecure(self), read_admin(self), read_audit(self), read_log(self)
-        if timing is not None:
-            self._check_timing(timing)
-        if limits is not None:
-            self._check_limits(limits)
-        if storage is not None:
-            self._check_storage(storage)
-        if (
-            cluster is None
-            or node is None
-            or data is None
-            or listen is None
-            or timing is None
-            or limits is None
-            or storage is None
-            or services is None
-        ):
-            return None
-        return NodeConfig(
-            cluster,
-            node,
-            data,
-            MappingProxyType(members),
-            listen,
-            protocol,
-            join,
-            timing,
-            limits,
-            storage,
-            services,
-            service_configs,
-            tls,
-            tls_overrides,
-            secret_file,
-            insecure,
-            admin,
-            audit,
-            log,
-            name,
-            placement,
-            backup,
-        )
+        # The top-level keys without metadata have their own methods, because most depend on each other.
+        values = self.read_values("", self.tree, [key for key in keys_of(NodeConfig) if key.metadata])
+        members = values["members"] = MappingProxyType(self._read_members())
+        node = values["node"] = self._read_node(members)
+        join = values["join"] = self._read_join()
+        services = values["services"] = self._read_services() or ()
+        values["protocol"] = self._read_protocol(services or tuple(SERVICES), 0 if join else len(members))
+        values["listen"] = self._read_listen(members.get(node) if node is not None else None, services)
+        values |= {name: self.read_fields(name, section_type) for name, section_type in _NODE_SECTIONS.items()}
+        values["backup"] = self._resolve_backup(values["backup"] or BackupConfig())
+        values["service_configs"] = self._read_service_configs(services, values["limits"])
+        values["tls"], values["tls_overrides"] = read_tls(self)
+        values["insecure"] = read_insecure(self)
+        if values["timing"] is not None:
+            self._check_timing(values["timing"])
+        if values["limits"] is not None:
+            self._check_limits(values["limits"])
+        if values["storage"] is not None:
+            self._check_storage(values["storage"])
+        for name, section in values["service_configs"].items():
+            self._check_required_certificates(name, section, values["tls_overrides"].get(name, values["tls"]))
+        return None if self.problems else NodeConfig(**values)
 
-    def check_required_certificates(self, config: NodeConfig) -> None:
+    def _check_required_certificates(self, service: str, section: ServiceConfig, tls: TlsConfig | None) -> None:
         """Report a service that requires client certificates although its listener never asks for one."""
-        for name, section in config.service_configs.items():
-            tls = config.tls_for(name)
-            if "x509" in section.required_schemes() and (tls is None or tls.client_ca is None):
-                self.report_missing("tls.client_ca", f"{name}.require_authentication lists x509, which needs it")
+        if "x509" in section.required_schemes() and (tls is None or tls.client_ca is None):
+            self.report_missing("tls.client_ca", f"{service}.require_authentication lists x509, which needs it")
 
     def _check_unknown_keys(self, section: Mapping[str, Any], prefix: str = "") -> None:
         for name, value in section.items():
@@ -637,9 +590,6 @@ class _NodeConfigReader(SettingsReader):
                 self._check_unknown_keys(value, f"{prefix}{name}.")
 
     def _report_unknown_key(self, name: str) -> None:
-        if name in RENAMED_KEYS:
-            self.problems.append(f"{name}: this setting was renamed to {RENAMED_KEYS[name]}")
-            return
         # A valid key is often placed in the wrong section, so also compare the names without their sections.
         bare_name = name.rpartition(".")[2]
         by_bare_name = {key.rpartition(".")[2]: key for key in _KNOWN_KEYS}
@@ -654,31 +604,6 @@ class _NodeConfigReader(SettingsReader):
         hint = f"did you mean {suggestions[0]}?" if suggestions else f"valid settings are {', '.join(siblings)}"
         self.problems.append(f"{name}: no such setting; {hint}")
 
-    def _read_cluster(self) -> str | None:
-        allowed = "1 to 64 letters, digits, '.', '_' or '-', the same on every node of the cluster"
-        cluster = self.tree.get("cluster")
-        if cluster is None:
-            self.report_missing("cluster", f"give the cluster a name of {allowed}")
-        elif not isinstance(cluster, str) or re.fullmatch(r"[A-Za-z0-9._-]{1,64}", cluster) is None:
-            self.report_invalid("cluster", cluster, f"must be {allowed}")
-        else:
-            return cluster
-        return None
-
-    def _read_name(self) -> str:
-        name = self.tree.get("name", "")
-        if isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9._-]{0,64}", name):
-            return name
-        self.report_invalid("name", name, "must be 1 to 64 letters, digits, '.', '_' or '-'; the default is `node-N`")
-        return ""
-
-    def _read_placement(self) -> PlacementConfig:
-        placement = self.read_fields("placement", PlacementConfig) or PlacementConfig()
-        for key, label in (("host", placement.host), ("zone", placement.zone)):
-            if re.fullmatch(r"[A-Za-z0-9._-]{0,253}", label) is None:
-                self.report_invalid(f"placement.{key}", label, "must be up to 253 letters, digits, '.', '_' or '-'")
-        return placement
-
     def _read_join(self) -> bool | None:
         join = self.tree.get("join")
         if join is None or isinstance(join, bool):
@@ -686,9 +611,8 @@ class _NodeConfigReader(SettingsReader):
         self.report_invalid("join", join, "must be true (join an existing cluster) or false (bootstrap a new one)")
         return None
 
-    def _read_backup(self) -> BackupConfig:
-        """Read the `[backup]` section, and make a directory absolute."""
-        config = self.read_fields("backup", BackupConfig) or BackupConfig()
+    def _resolve_backup(self, config: BackupConfig) -> BackupConfig:
+        """Check the destination of backups, and make it absolute if it is a directory."""
         destination = config.destination
         for key, url in (("destination", destination), ("s3_endpoint", config.s3_endpoint)):
             # Observers can read the settings in the node's status. An AWS secret key may contain slashes.
@@ -748,13 +672,6 @@ class _NodeConfigReader(SettingsReader):
         else:
             return node
         return None
-
-    def _read_data_dir(self) -> Path | None:
-        data = self.tree.get("data")
-        if data is None:
-            self.report_missing("data", "specify the directory for this node's WAL and snapshots")
-            return None
-        return self.read_path("data", data, "directory")
 
     def _read_services(self) -> tuple[str, ...] | None:
         value = self.tree.get("services", [*DEFAULT_SERVICES])

@@ -1,34 +1,22 @@
-"""Helpers for reading TOML settings that collect all validation errors instead of stopping at the first."""
+"""Validates TOML settings against the fields of dataclasses, and collects all errors instead of stopping at the first.
+
+A field's metadata, usually written by a function of `quorate.services.settings`, declares its valid values:
+
+- `low` and `high`: the range of an integer.
+- `path`: the value is a path, and this text says of what.
+- `choices` or `pattern`: the allowed strings. If the default is a tuple, they apply to each item of a list.
+- `expected`: replaces the description of the valid values in an error message.
+- `required`: the advice to give if a field without a default is not set.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import Field, fields
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import MISSING, Field, fields
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, TypeVar
-
-RENAMED_KEYS: Mapping[str, str] = MappingProxyType(
-    {
-        "secret": "secret_file",
-        "limits.max_frame_bytes": "limits.max_request_bytes",
-        "limits.max_unread_bytes": "limits.max_output_buffer_bytes",
-        "limits.max_bytes_in_flight": "limits.max_in_flight_bytes",
-        "limits.max_tail_bytes": "limits.max_log_cache_bytes",
-        "limits.hold_ms": "limits.leader_wait_timeout_ms",
-        "storage.snapshot_log_bytes": "storage.snapshot_threshold_bytes",
-        "etcd.history_s": "etcd.auto_compaction_retention_s",
-        "objects.call_limit_ms": "objects.call_timeout_ms",
-        "objects.memory_bytes": "objects.max_memory_bytes",
-        "objects.tokens": "objects.token_file",
-        "admin.operators": "admin.operator_token_file",
-        "admin.observers": "admin.observer_token_file",
-        "admin.hosts": "admin.allowed_hosts",
-    }
-)
-"""Maps each former configuration key to its current name. A former key is rejected with an error that names both."""
-
 
 _Section = TypeVar("_Section")
 
@@ -60,30 +48,31 @@ class SettingsReader:
         return section
 
     def read_fields(self, name: str, section_type: type[_Section]) -> _Section | None:
-        """Read a section that is declared with the functions of `services.settings`. Return None if it is invalid."""
-        section, problem_count = self.read_section(name) or {}, len(self.problems)
-        values: dict[str, object] = {}
-        for setting in keys_of(section_type):
-            if setting.name not in section:
-                continue
-            key, value, declared = f"{name}.{setting.name}", section[setting.name], setting.metadata
-            if "path" in declared:
-                value = self.read_path(key, value, declared["path"])
-            elif "low" in declared:
-                if type(value) is not int or not declared["low"] <= value <= declared["high"]:
-                    self.report_invalid(key, value, f"must be an integer from {declared['low']} to {declared['high']}")
-            elif isinstance(setting.default, bool):
-                if not isinstance(value, bool):
-                    self.report_invalid(key, value, "must be true or false")
-            elif isinstance(setting.default, tuple):
-                if isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
-                    value = tuple(value)
-                else:
-                    self.report_invalid(key, value, "must be a list of strings")
-            elif not isinstance(value, str):
-                self.report_invalid(key, value, "must be a string")
-            values[setting.name] = value
+        """Read a section as its dataclass declares it. Return None if it is invalid."""
+        return self.read_table(name, self.read_section(name) or {}, section_type)
+
+    def read_table(self, name: str, table: Mapping[str, Any], section_type: type[_Section]) -> _Section | None:
+        """Read `table` as the contents of the section `name`. Return None if it is invalid."""
+        problem_count = len(self.problems)
+        values = self.read_values(f"{name}.", table, keys_of(section_type))
         return section_type(**values) if len(self.problems) == problem_count else None
+
+    def read_values(self, prefix: str, table: Mapping[str, Any], settings: Iterable[Field[Any]]) -> dict[str, Any]:
+        """Return the values that `table` has for `settings`, and report those that are invalid or missing."""
+        values: dict[str, Any] = {}
+        for setting in settings:
+            key, value = prefix + setting.name, table.get(setting.name)
+            if value is None and setting.default is MISSING:
+                self.report_missing(key, setting.metadata["required"])
+            elif setting.name not in table:
+                continue
+            elif "path" in setting.metadata:
+                values[setting.name] = self.read_path(key, value, setting.metadata["path"])
+            elif expected := _unmet_expectation(setting, value):
+                self.report_invalid(key, value, f"must be {setting.metadata.get('expected', expected)}")
+            else:
+                values[setting.name] = tuple(value) if isinstance(value, list) else value
+        return values
 
     def read_path(self, name: str, value: object, description: str) -> Path | None:
         """Return `value` as an absolute path. Report a problem and return None if it is not a valid path."""
@@ -91,6 +80,28 @@ class SettingsReader:
             self.report_invalid(name, value, f"must be the path of a {description}")
             return None
         return (self.directory / value).absolute()
+
+
+def _unmet_expectation(setting: Field[Any], value: object) -> str | None:
+    """Describe the values that a setting allows, or return None if `value` is one of them."""
+    declared, choices = setting.metadata, setting.metadata.get("choices", ())
+
+    def is_allowed_string(item: object) -> bool:
+        if not isinstance(item, str) or (choices and item not in choices):
+            return False
+        return "pattern" not in declared or re.fullmatch(declared["pattern"], item) is not None
+
+    if "low" in declared:
+        is_valid = type(value) is int and declared["low"] <= value <= declared["high"]
+        expected = f"an integer from {declared['low']} to {declared['high']}"
+    elif isinstance(setting.default, bool):
+        is_valid, expected = isinstance(value, bool), "true or false"
+    elif isinstance(setting.default, tuple):
+        is_valid = isinstance(value, list | tuple) and all(map(is_allowed_string, value))
+        expected = f"a list of {', '.join(choices) or 'strings'}"
+    else:
+        is_valid, expected = is_allowed_string(value), f"one of {', '.join(choices)}" if choices else "a string"
+    return None if is_valid else expected
 
 
 def keys_of(section_type: Any) -> list[Field[Any]]:

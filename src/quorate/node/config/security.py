@@ -16,14 +16,15 @@ client_ca = "clients.pem"
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
-from quorate.node.config.reader import SettingsReader, render_section
+from quorate.node.config.reader import SettingsReader
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES
+from quorate.services.settings import path_setting
 
 LISTENERS: Final = ("peer", "admin", *CLIENT_LISTENERS)
 """The listener names, which are the keys of `[listen]`."""
@@ -40,19 +41,19 @@ class TlsConfig:
     listener. The files are reloaded automatically when they change.
     """
 
-    cert: Path
+    cert: Path = field(metadata={"path": "PEM file", "required": "TLS requires the node's certificate as a PEM file"})
     """The path of the node's certificate, followed by any intermediate certificates."""
-    key: Path
+    key: Path = field(metadata={"path": "PEM file", "required": "TLS requires the node's private key as a PEM file"})
     """The path of the certificate's private key. The file must be unencrypted and not world-readable."""
-    client_ca: Path | None = None
+    client_ca: Path | None = path_setting("PEM file")
     """The path of the CA certificates for service clients. If set, clients must present a certificate signed by one of
     these CAs. If unset, clients need no certificate.
     """
-    ca: Path | None = None
+    ca: Path | None = path_setting("PEM file")
     """The path of the CA certificates that sign the certificates of nodes, operators and observers. Connections between
     nodes use TLS only if this is set.
     """
-    crl: Path | None = None
+    crl: Path | None = path_setting("PEM file")
     """The path of the certificate revocation list, in PEM or DER format, signed by a CA in `ca` or `client_ca`. Clients
     and nodes with a listed certificate are disconnected and rejected.
     """
@@ -65,15 +66,15 @@ class AdminConfig:
     Without a token file and without `tls.ca`, every client that can connect is an operator.
     """
 
-    operator_token_file: Path | None = None
+    operator_token_file: Path | None = path_setting("file with one token per line")
     """The path of a file of bearer tokens for operators, who may change the cluster and read all data. Each line has
     `TOKEN` or `NAME TOKEN`, and a token needs at least 16 characters. Changes take effect within seconds.
     """
-    observer_token_file: Path | None = None
+    observer_token_file: Path | None = path_setting("file with one token per line")
     """The path of a file of bearer tokens for observers, who may read the status, metrics and key names, but no values.
     It has the same format as `operator_token_file`.
     """
-    allowed_hosts: tuple[str, ...] = ()
+    allowed_hosts: tuple[str, ...] = field(default=(), metadata={"expected": "a list of host names, without ports"})
     """Additional host names, without ports, by which the admin API is reached. To prevent DNS rebinding, operator and
     console requests are rejected unless their `Host` header is an IP address, `localhost`, a host in the node's
     configuration or certificate, or one of these names.
@@ -91,12 +92,16 @@ class AuditConfig:
     Denied requests and administrative actions are always recorded.
     """
 
-    file: Path | None = None
+    file: Path | None = path_setting("file")
     """The path of the audit log. Defaults to `audit.log` in the data directory. The file is rotated at 16 MiB, and four
     older files are kept.
     """
-    requests: tuple[str, ...] = ()
+    requests: tuple[str, ...] = field(default=(), metadata={"choices": AUDIT_REQUEST_TYPES})
     """The client requests to record as well: `reads`, `writes` or both. Values are never recorded."""
+
+    def __post_init__(self) -> None:
+        # Nodes compare their settings, and the order of this list has no meaning.
+        object.__setattr__(self, "requests", tuple(sorted({*self.requests})))
 
 
 def read_tls(reader: SettingsReader) -> tuple[TlsConfig | None, Mapping[str, TlsConfig]]:
@@ -110,23 +115,9 @@ def read_tls(reader: SettingsReader) -> tuple[TlsConfig | None, Mapping[str, Tls
     for listener, settings in listener_settings.items():
         if not isinstance(settings, dict):
             reader.report_invalid(f"tls.{listener}", settings, f"must be a section, [tls.{listener}]")
-        elif (tls := _read_tls_section(reader, {**common, **settings}, f"tls.{listener}")) is not None:
+        elif (tls := reader.read_table(f"tls.{listener}", {**common, **settings}, TlsConfig)) is not None:
             overrides[listener] = tls
-    return _read_tls_section(reader, common, "tls") if common else None, MappingProxyType(overrides)
-
-
-def _read_tls_section(reader: SettingsReader, settings: Mapping[str, Any], section: str) -> TlsConfig | None:
-    names = [setting.name for setting in fields(TlsConfig)]
-    paths = {
-        name: reader.read_path(f"{section}.{name}", settings[name], "PEM file") for name in names if name in settings
-    }
-    for name, description in (("cert", "the node's certificate"), ("key", "the node's private key")):
-        if name not in settings:
-            reader.report_missing(f"{section}.{name}", f"TLS requires {description} as a PEM file")
-    cert, key = paths.get("cert"), paths.get("key")
-    if cert is None or key is None:
-        return None
-    return TlsConfig(cert, key, paths.get("client_ca"), paths.get("ca"), paths.get("crl"))
+    return reader.read_table("tls", common, TlsConfig) if common else None, MappingProxyType(overrides)
 
 
 def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
@@ -140,32 +131,6 @@ def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
         reader.report_invalid("insecure", value, f"must be true, false, or a list of {', '.join(LISTENERS)}")
         return ()
     return tuple(name for name in LISTENERS if name in value)
-
-
-def read_admin(reader: SettingsReader) -> AdminConfig:
-    """Read the `[admin]` section. Invalid values are reported to `reader`."""
-    section = reader.read_section("admin") or {}
-    files = {
-        name: reader.read_path(f"admin.{name}", section[name], "file with one token per line")
-        for name in ("operator_token_file", "observer_token_file")
-        if name in section
-    }
-    hosts = section.get("allowed_hosts", [])
-    if not isinstance(hosts, list) or not all(isinstance(host, str) for host in hosts):
-        reader.report_invalid("admin.allowed_hosts", hosts, "must be a list of host names, without ports")
-        hosts = []
-    return AdminConfig(files.get("operator_token_file"), files.get("observer_token_file"), tuple(hosts))
-
-
-def read_audit(reader: SettingsReader) -> AuditConfig:
-    """Read the `[audit]` section. Invalid values are reported to `reader`."""
-    section = reader.read_section("audit") or {}
-    file = reader.read_path("audit.file", section["file"], "file") if "file" in section else None
-    requests = section.get("requests", [])
-    if not isinstance(requests, list) or any(name not in AUDIT_REQUEST_TYPES for name in requests):
-        reader.report_invalid("audit.requests", requests, f"must be a list of {', '.join(AUDIT_REQUEST_TYPES)}")
-        requests = []
-    return AuditConfig(file, tuple(name for name in AUDIT_REQUEST_TYPES if name in requests))
 
 
 def is_loopback(host: str) -> bool:
@@ -195,17 +160,3 @@ def exposure_problem(listener: str, tls: TlsConfig | None, admin: AdminConfig) -
             'admin.operator_token_file to require tokens, or insecure = ["admin"]'
         )
     return None
-
-
-def render_security(
-    tls: TlsConfig | None,
-    overrides: Mapping[str, TlsConfig],
-    admin: AdminConfig,
-    audit: AuditConfig,
-) -> Iterator[str]:
-    """Yield the TOML lines of the `[tls]`, `[admin]` and `[audit]` sections."""
-    yield from render_section("tls", tls, None)
-    for listener, listener_settings in overrides.items():
-        yield from render_section(f"tls.{listener}", listener_settings, tls)
-    yield from render_section("admin", admin, AdminConfig())
-    yield from render_section("audit", audit, AuditConfig())

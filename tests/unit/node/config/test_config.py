@@ -27,7 +27,6 @@ from quorate.node.config.config import (
     make_config,
     render_config,
 )
-from quorate.node.config.reader import RENAMED_KEYS
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES
@@ -312,17 +311,21 @@ def test_arbitrary_values_raise_only_config_errors(value: Any) -> None:
             assert error.problems
 
 
-@pytest.mark.parametrize(("old", "new"), RENAMED_KEYS.items())
-def test_renamed_key_is_rejected_with_its_new_name(old: str, new: str) -> None:
-    section, _, key = old.rpartition(".")
-    in_file = {section: {key: 1}} if section else {key: 1}
-    assert config_problems(minimal(**in_file)) == (f"{old}: this setting was renamed to {new}",)
-
-    with pytest.raises(ConfigError, match=f"was renamed to {new}"):
-        make_config(minimal(), {old: "1"})
-
-    value = "1048576" if new.endswith("max_request_bytes") else "134217728" if new.endswith("_bytes") else "1000"
-    make_config(minimal(), {new: value})
+def test_problems_of_all_declared_settings_are_reported_together() -> None:
+    invalid: dict[str, Any] = {
+        "cluster": "a b",
+        "name": 1,
+        "data": "",
+        "join": "yes",
+        "secret_file": 1,
+        "placement": {"host": "a b", "zone": "a/b", "rebuild_delay_s": -1},
+        "admin": {"operator_token_file": 1, "allowed_hosts": [1]},
+        "audit": {"file": "", "requests": ["all"]},
+        "log": {"level": "loud", "format": {}},
+    }
+    expected = [name for name, value in invalid.items() if not isinstance(value, dict)]
+    expected += [f"{name}.{key}" for name, value in invalid.items() if isinstance(value, dict) for key in value]
+    assert sorted(problem.split()[0] for problem in config_problems(minimal(**invalid))) == sorted(expected)
 
 
 def test_dns_listener_belongs_to_consul_and_never_uses_tls() -> None:
