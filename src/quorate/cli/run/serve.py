@@ -28,7 +28,7 @@ from quorate.cli.common.cluster_dir import (
     save_classes,
 )
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
-from quorate.cli.common.ports import BasePorts, check_ports
+from quorate.cli.common.ports import check_ports
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
     build_node_config,
@@ -38,8 +38,16 @@ from quorate.cli.run.local_cluster import (
     status_command,
 )
 from quorate.cli.run.node import load_node_config, node_variables, parse_settings, run_and_exit, watch_supervisor
+from quorate.cli.run.options import (
+    DEFAULT_NODES,
+    fresh_option,
+    nodes_option,
+    peer_and_admin_port_options,
+    port_option,
+    resolve_ports,
+)
 from quorate.cli.run.reload import CodeWatcher
-from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue
+from quorate.node.config.config import NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
 from quorate.objects.protocol.messages import ObjectName
@@ -48,9 +56,6 @@ from quorate.services import registry
 from quorate.services.common.shard_map import MAX_SHARDS
 from quorate.services.objects.config import ObjectsConfig
 
-DEFAULT_NODES = 3
-PEER_PORT_OFFSET = 1000
-ADMIN_PORT_OFFSET = 2000
 SERVICES = ("objects",)
 OVERRIDABLE_SECTIONS = ("objects", "timing", "limits", "storage", "log")
 """The configuration sections that --set may change in a local cluster. This command generates the others."""
@@ -81,12 +86,7 @@ See docs/guides/objects.md for how to write FILE.
 @click.option(
     "--config", type=click.Path(path_type=Path), metavar="FILE", help="Run a single node with this configuration file."
 )
-@click.option(
-    "--nodes",
-    type=click.IntRange(1, MAX_MEMBERS),
-    metavar="N",
-    help=f"Number of nodes.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
-)
+@nodes_option
 @click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
@@ -94,33 +94,15 @@ See docs/guides/objects.md for how to write FILE.
     help="Number of shards, each with three replicas. Existing data is resharded online.  [default: 1, or that of the "
     "existing cluster]",
 )
-@click.option(
-    "--port",
-    type=click.IntRange(1, 65535),
-    default=registry.SERVICES["objects"].port,
-    show_default=True,
-    metavar="PORT",
-    help="HTTP port of node 0. Node I uses PORT + I.",
-)
-@click.option(
-    "--peer-port",
-    type=click.IntRange(1, 65535),
-    metavar="PORT",
-    help=f"Peer port of node 0.  [default: --port + {PEER_PORT_OFFSET}]",
-)
-@click.option(
-    "--admin-port",
-    type=click.IntRange(1, 65535),
-    metavar="PORT",
-    help=f"Admin port of node 0, for status and metrics.  [default: --port + {ADMIN_PORT_OFFSET}]",
-)
+@port_option("--port", default=registry.SERVICES["objects"].port, help="HTTP port of node 0. Node I uses PORT + I.")
+@peer_and_admin_port_options("--port")
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
     metavar="DIR",
     help="Data directory.  [default: NAME-data for the file NAME.py]",
 )
-@click.option("--fresh", is_flag=True, help="Delete the data of earlier runs before starting.")
+@fresh_option
 @click.option("--reload", is_flag=True, help="Restart the nodes when FILE or a local module that it imports changes.")
 @click.option(
     "--cors-origin",
@@ -167,11 +149,7 @@ def serve(
         asyncio.run(watcher.wait_for_new_code())
     schema = _load_schema(file)
     data = data or Path(f"{file.stem}-data")
-    ports = BasePorts(
-        {"objects": port},
-        peer_port if peer_port is not None else port + PEER_PORT_OFFSET,
-        admin_port if admin_port is not None else port + ADMIN_PORT_OFFSET,
-    )
+    ports = resolve_ports({"objects": port}, port, peer_port, admin_port)
     # Check the settings first, so that a mistake in them does not leave the data deleted by --fresh.
     build_node_config(data, ClusterMetadata("check", 1, "raft", SERVICES), ports, 0, settings)
     if not fresh:

@@ -28,17 +28,22 @@ from quorate.cli.run.local_cluster import (
     status_command,
 )
 from quorate.cli.run.node import parse_settings
-from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue, parse_services
+from quorate.cli.run.options import (
+    DEFAULT_NODES,
+    fresh_option,
+    nodes_option,
+    peer_and_admin_port_options,
+    port_option,
+    resolve_ports,
+)
+from quorate.node.config.config import NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
-DEFAULT_NODES = 3
 LOCAL_SERVICES = tuple(name for name, spec in SERVICES.items() if not spec.launcher)
 """The services that this command can run, and with which it forms a new cluster. Each has ports even while it is
 disabled.
 """
-PEER_PORT_OFFSET = 1000
-ADMIN_PORT_OFFSET = 2000
 OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log")
 """The configuration sections that --set may change. This command generates the others."""
 
@@ -63,25 +68,14 @@ cluster, use `quorate member add` and start the new node manually.
 def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add an option --NAME-port for each listener of the services."""
     for name in reversed(listeners_of(LOCAL_SERVICES)):
-        command = click.option(
-            f"--{name}-port",
-            name,
-            type=click.IntRange(1, 65535),
-            default=CLIENT_LISTENERS[name].port,
-            show_default=True,
-            metavar="PORT",
-            help=f"{CLIENT_LISTENERS[name].title} client port of node 0.",
-        )(command)
+        spec = CLIENT_LISTENERS[name]
+        option = port_option(f"--{name}-port", name, default=spec.port, help=f"{spec.title} client port of node 0.")
+        command = option(command)
     return command
 
 
 @click.command(epilog=EPILOG)
-@click.option(
-    "--nodes",
-    type=click.IntRange(1, MAX_MEMBERS),
-    metavar="N",
-    help=f"Number of nodes.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
-)
+@nodes_option
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
@@ -104,18 +98,7 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
     help=f"Comma-separated services to run.  [default: {','.join(LOCAL_SERVICES)}, or those of the existing cluster]",
 )
 @_client_port_options
-@click.option(
-    "--peer-port",
-    type=click.IntRange(1, 65535),
-    metavar="PORT",
-    help=f"Peer port of node 0.  [default: --zookeeper-port + {PEER_PORT_OFFSET}]",
-)
-@click.option(
-    "--admin-port",
-    type=click.IntRange(1, 65535),
-    metavar="PORT",
-    help=f"Admin port of node 0, for status and metrics.  [default: --zookeeper-port + {ADMIN_PORT_OFFSET}]",
-)
+@peer_and_admin_port_options("--zookeeper-port")
 @click.option(
     "--set",
     "settings",
@@ -125,7 +108,7 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
     help=f"Override a setting on all nodes, in {', '.join(f'[{section}]' for section in OVERRIDABLE_SECTIONS)}. Can be "
     "repeated.",
 )
-@click.option("--fresh", is_flag=True, help="Delete the data of earlier runs before starting.")
+@fresh_option
 @click.option("--no-restart", is_flag=True, help="Do not restart nodes that exit.")
 def up(
     nodes: int | None,
@@ -140,14 +123,10 @@ def up(
     **client_ports: int,
 ) -> None:
     """Run a durable cluster on this machine until Ctrl-C."""
-    zookeeper_port = client_ports["zookeeper"]
 
     def base_ports(enabled_services: tuple[str, ...]) -> BasePorts:
-        return BasePorts(
-            {name: client_ports[name] for name in listeners_of(enabled_services) if name in client_ports},
-            peer_port if peer_port is not None else zookeeper_port + PEER_PORT_OFFSET,
-            admin_port if admin_port is not None else zookeeper_port + ADMIN_PORT_OFFSET,
-        )
+        clients = {name: client_ports[name] for name in listeners_of(enabled_services) if name in client_ports}
+        return resolve_ports(clients, client_ports["zookeeper"], peer_port, admin_port)
 
     ports = base_ports(LOCAL_SERVICES)
 
