@@ -14,7 +14,6 @@ import itertools
 import json
 import re
 import textwrap
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import HTTPConnection
 from pathlib import Path
@@ -29,6 +28,7 @@ from quorate.cli.main import SECTIONS, main
 from quorate.client.objects import ERROR_TYPES_BY_CODE
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
+from quorate.net.wire.admin import BackupStatus, GroupStatus, NodeStatus, RouterStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
@@ -197,22 +197,37 @@ def format_default(field: dataclasses.Field[Any]) -> str:
 
 def node_metrics() -> Iterator[str]:
     """Describe the metrics of an imaginary leader whose status produces a sample, and so the labels, of each one."""
-    group: dict[str, Any] = defaultdict(int, match_indexes={1: 0})
-    group |= {"service": "objects", "name": "objects/0", "role": "leader"}
-    group["store"] = dict.fromkeys(("revision", "objects", "slots", "prepared", "oldest_prepared_deadline_s"), 0)
-    group |= dict.fromkeys(("voters", "learners", "old_voters", "divergent_voters"), ())
-    group["frontend"] = dict.fromkeys(("connections", "in_flight", "sessions", "watches", "requests", "events"), 0)
-    group["frontend"] |= dict.fromkeys(("soft_quota_violations", "hard_quota_violations", "size_bytes", "calls"), 0)
-    group["frontend"] |= dict.fromkeys(("cross_shard_transactions", "recovered_transactions", "moved_slots"), 0)
-    group["store"]["dead_letters"] = group["frontend"]["failed_tasks"] = 0
-    status: dict[str, Any] = defaultdict(int)
-    status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
-    status["backup"] = defaultdict(int)
-    status["membership"] = {"version": 0, "pending_groups": {}}
-    status["routers"] = [{"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}]
+    store = ["revision", "objects", "slots", "prepared", "oldest_prepared_deadline_s", "dead_letters"]
+    frontend = ["connections", "in_flight", "sessions", "watches", "requests", "events"]
+    frontend += ["soft_quota_violations", "hard_quota_violations", "size_bytes", "calls"]
+    frontend += ["cross_shard_transactions", "recovered_transactions", "moved_slots", "failed_tasks"]
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
-    status["routers"][0]["frontend"] = {f"eventual_{name}": 0 for name in eventual}
+    leadership: dict[str, Any] = {"role": "leader", "leader": 0, "term": 1, "ready": True}
+    group = GroupStatus(
+        group=3,
+        service="objects",
+        name="objects/0",
+        commit_index=0,
+        applied_index=0,
+        match_indexes={"1": 0},
+        store=dict.fromkeys(store, 0),
+        frontend=dict.fromkeys(frontend, 0),
+        **leadership,
+    )
+    stats = {f"eventual_{name}": 0 for name in eventual}
+    router = RouterStatus(service="objects", group=3, serving=True, map_version=1, shards={"0": 3}, frontend=stats)
+    status = NodeStatus(
+        cluster="",
+        node=0,
+        protocol="",
+        members=(),
+        groups=(group,),
+        routers=(router,),
+        backup=BackupStatus(destination="", interval_s=0, last_success_s=0),
+        certificate_expiry_s={"etcd": 0},
+        **leadership,
+    )
     memory = MemoryBudget()
     memory.child("etcd").for_use(READS)
     exporter = PrometheusExporter(

@@ -12,10 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Coroutine, Mapping
-from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from quorate._version import __version__
@@ -39,6 +37,7 @@ from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.errors import ContainedError
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.console import Console
 from quorate.node.admin.operations import AdminOperations
@@ -50,8 +49,8 @@ from quorate.node.admin.tasks import TaskRoutes
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
 from quorate.node.backup.schedule import BackupSchedule
-from quorate.node.config.address import NO_ADDRESS, Address
-from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
+from quorate.node.config.address import NO_ADDRESS
+from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
 from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
 from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
@@ -60,7 +59,7 @@ from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.monitor import NodeMonitor
-from quorate.node.monitoring.diagnostics import Diagnostics
+from quorate.node.monitoring.diagnostics import DiagnosticsReporter
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
@@ -97,11 +96,11 @@ from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
+from quorate.node.status import StatusReporter
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
-from quorate.services.registry import SERVICES
 from quorate.storage.datadir.quarantine import has_quarantined_member
 
 _log = logging.getLogger(__name__)
@@ -168,7 +167,7 @@ class Node:
         self._save_members_task: asyncio.Task[None] | None = None
         self._save_format_task: asyncio.Task[None] | None = None
         self._requested_format = self._format_retry_ms = 0
-        self._serving = self._stopping = False
+        self._serving = self.is_stopping = False
         self._next_link_update_ms = 0
         data_dir = self._data_dir = open_data_dir(environment.disk, config, seed_names, self._random_hex)
         self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
@@ -218,7 +217,8 @@ class Node:
         )
         event_log = self.event_log = self._monitor.event_log
         self.peer_status = self._build_peer_tracker()
-        self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
+        reporter = self._reporter = self._build_status_reporter()
+        self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self._placement = self._build_placement_controller()
         self.admin_router = self._build_admin_router()
@@ -238,7 +238,7 @@ class Node:
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
         console = Console(authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit)
-        diagnostics = Diagnostics(self._environment, self._security.tls, self._quiescence.live_peers)
+        diagnostics = DiagnosticsReporter(self._environment, self._security.tls, self._quiescence.live_peers)
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
@@ -343,6 +343,20 @@ class Node:
         live_peers, problems = self._quiescence.live_peers, self._group_manager.problems
         return PlacementController(
             self, self._groups, self._host, self._disk_tracker, self._snapshots, live_peers, problems
+        )
+
+    def _build_status_reporter(self) -> StatusReporter:
+        return StatusReporter(
+            self,
+            self._environment,
+            self._data_dir,
+            self._driver.sync_policy,
+            self._admission,
+            self._group_manager,
+            self._backup_schedule,
+            self._security,
+            self._monitor,
+            self._started_s,
         )
 
     def _build_reconciler(self) -> MembershipReconciler:
@@ -463,7 +477,7 @@ class Node:
 
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership, then close client connections, peer connections and the WAL."""
-        self._stopping = True
+        self.is_stopping = True
         if self._backup_task is not None:
             self._backup_task.cancel()
         if self._serving and not self.failed.done():
@@ -570,7 +584,7 @@ class Node:
 
     async def prepare_for_pause(self, pause_s: float) -> None:
         """Transfer leadership if blocking the event loop for this long could cause an election."""
-        if pause_s * 1000 >= self._monitor.stall_detector.dangerous_ms and not self._stopping:
+        if pause_s * 1000 >= self._monitor.stall_detector.dangerous_ms and not self.is_stopping:
             await self._transfer_leaderships("gc", "a long garbage collection is due")
 
     # --- membership --------------------------------------------------------------------------
@@ -603,7 +617,7 @@ class Node:
         self._requested_format = max(self._requested_format, version)
         if (
             self._requested_format <= self._data_dir.format()
-            or self._stopping
+            or self.is_stopping
             or self._now_ms() < self._format_retry_ms
         ):
             return
@@ -676,7 +690,7 @@ class Node:
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
             group.on_disk_full()
-        elif self._stopping and message.is_leadership_transfer():
+        elif self.is_stopping and message.is_leadership_transfer():
             return  # the leader knows that this node is stopping and picks another successor
         else:
             self._driver.step(group_id, Receive(peer, message, incarnation))
@@ -838,76 +852,9 @@ class Node:
         self._monitor.loop_lag.reset()
         return {"event_loop_max_stall_ms": max_ms}
 
-    def _console_status(self) -> dict[str, Any]:
-        """Return the status document, extended with the latency and CPU statistics that the console shows."""
-        fsyncs = self._monitor.metrics.wal_fsync
-        latencies_ms = sorted(ms for group in self._groups.values() for ms in group.proposals.take_latencies_ms())
-        return {
-            **self.status(),
-            "at_ms": self.wall_ms(),
-            "syncs": fsyncs.count,
-            "sync_s": fsyncs.sum_s,
-            "writes_ms": [latencies_ms[len(latencies_ms) // 2], latencies_ms[len(latencies_ms) * 99 // 100]]
-            if latencies_ms
-            else None,
-            "cpu_s": time.process_time() if self._environment.process_id else 0.0,
-        }
-
-    @cached_property
-    def _settings(self) -> dict[str, Any]:
-        """The configuration for the status. It holds paths of secrets, never secrets."""
-        return redacted_settings(self.config)
-
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""
-        config, directory = self.config, self.members.directory
-        groups = [group.describe() for group in self.groups()]
-        routers = [router.describe() for router in self.routers()]
-        for router in routers:
-            for group in groups:
-                if group["group"] == router["group"] and not router["map_version"]:
-                    # Until a service is sharded, its only group reports all of its statistics, as in any service.
-                    group["frontend"] = group["frontend"] | router["frontend"]
-        # The top-level role, leader and term are those of the first service's group.
-        first_group: Mapping[str, Any] = groups[0] if groups else {}
-        return {
-            **self._admission.describe(),
-            "failure": str(self.failed.result()) if self.failed.done() else None,
-            "stopping": self._stopping,
-            "pid": self._environment.process_id,
-            "uptime_s": round(self._loop.time() - self._started_s, 3),
-            "role": first_group.get("role", self._admission.state.value),
-            "leader": first_group.get("leader"),
-            "term": first_group.get("term", 0),
-            "ready": first_group.get("ready", False),
-            "protocol_state": first_group.get("protocol_state", {}),
-            "members": self._admission.describe_members(self.peer_status.connected_nodes()),
-            "groups": groups,
-            "routers": routers,
-            "service_problems": self._group_manager.problems(),
-            **self._driver.describe(),
-            "directory": {
-                "groups": [*directory.groups],
-                "next_group": directory.next_group if directory.version else 0,
-            },
-            "backup": self._backup_schedule.describe(),
-            "settings": self._settings,
-            "protections": listener_protections(
-                replace(config, services=directory.filter_services(SERVICES) or config.services)
-            ),
-            "trusted_cas": {listener: files.trusted_cas for listener, files in self._security.tls.items()},
-            "crls": self._security.crl_status(),
-            "certificate_expiry_s": {listener: files.expiry_s for listener, files in self._security.tls.items()},
-            "event_loop_max_stall_ms": round(self._monitor.loop_lag.max_stall_ms, 3),
-            "endpoints": {
-                "peer": str(config.listen.peer),
-                "admin": str(config.listen.admin),
-                **{
-                    hosted.service.name: str(Address(hosted.host, hosted.port))
-                    for hosted in self._group_manager.served()
-                },
-            },
-        }
+        return self._reporter.status()
 
 
 class _NodeGroupHost:

@@ -26,6 +26,7 @@ from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.net.wire.admin import GroupStatus
 from quorate.services.common.browse import DataBrowser
 from quorate.services.settings import ClientLimits
 
@@ -430,7 +431,7 @@ class Group(Protocol):
         """Return the Unix time in milliseconds according to this node's clock."""
         ...
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> GroupStatus:
         """Return the group's status, such as its log indexes and members, for the frontend's status commands."""
         ...
 

@@ -17,6 +17,8 @@ from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
+import msgspec
+
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.registry import PROTOCOLS
@@ -517,7 +519,7 @@ class AsyncReplicated(Generic[M]):
             raise NodeStopped("this node is not running")
 
     def _not_ready_reason(self) -> str:
-        return (self._node and self._node.status()["waiting_for"]) or "this node is starting"
+        return (self._node and self._node.status().waiting_for) or "this node is starting"
 
     # --- events ------------------------------------------------------------------------------
 
@@ -609,7 +611,7 @@ class AsyncReplicated(Generic[M]):
         """
         self._check_running()
         assert self._node is not None
-        return self._node.status()
+        return msgspec.json.decode(msgspec.json.encode(self._node.status()), type=dict[str, Any])
 
 
 class _AsyncNotifier:

@@ -160,7 +160,7 @@ def test_isolated_leader_is_replaced_and_rejoins_as_follower() -> None:
     harness.advance(6)
     assert harness.cut_links() == set()
     harness.wait_for(lambda: len(set(map(harness.cluster.applied_index, harness.cluster.initial_members))) == 1)
-    assert harness.cluster.nodes[old_leader].status()["role"] == "follower"
+    assert harness.cluster.nodes[old_leader].status().role == "follower"
     assert not harness.violations
 
 

@@ -117,9 +117,9 @@ def test_paused_leader_is_idle_and_steps_down_on_resume() -> None:
     busy_until_s = machine.busy_until_s
     harness.advance(2.9)
     assert machine.busy_until_s == busy_until_s
-    assert harness.cluster.nodes[old_leader].status()["role"] == "leader"
+    assert harness.cluster.nodes[old_leader].status().role == "leader"
     harness.advance(1)
-    assert harness.cluster.nodes[old_leader].status()["role"] == "follower"
+    assert harness.cluster.nodes[old_leader].status().role == "follower"
     assert not harness.violations
 
 
@@ -326,7 +326,7 @@ def test_snapshot_fault_triggers_snapshots() -> None:
     harness.advance(0.5)
     assert harness.count("snapshot") == 3
     for node in range(3):
-        assert harness.cluster.nodes[node].status()["groups"][0]["snapshot_index"] > 0
+        assert harness.cluster.nodes[node].status().groups[0].snapshot_index > 0
 
 
 @pytest.mark.parametrize("nodes", [3, *integration(5)])

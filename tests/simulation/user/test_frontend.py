@@ -28,6 +28,7 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.user.frontend import StateMachineFrontend
 from quorate.lab.simulation.user.statemachine import ReplicaComparator, StateMachineStore
+from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import FrontendConfig, RejectReason
 from quorate.services.settings import ClientLimits
 from tests.support.fake_groups import FakeGroupBase
@@ -69,7 +70,7 @@ class FakeGroup(FakeGroupBase):
     def wall_ms(self) -> int:
         raise AssertionError
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> GroupStatus:
         raise AssertionError
 
 

@@ -48,6 +48,7 @@ def make_group_status(group: int, service: str, node: int, voters: list[int], le
     return {
         "group": group,
         "service": service,
+        "name": service,
         "role": role,
         "leader": leader,
         "term": term,

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, Role
+from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import ClusterChangeError, FrontendConfig, Member, Membership, MembershipChanges, RejectReason
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
@@ -27,6 +28,7 @@ from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store.store import EtcdStore
 from tests.support.e2e.cluster import eventually
 from tests.support.fake_groups import FakeGroupBase
+from tests.support.node.status_documents import group_status
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -81,16 +83,16 @@ class FakeGroup(FakeGroupBase):
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.now_ms()
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> GroupStatus:
         applied_index = self._cluster.applied_index
-        return {
-            "voters": self._cluster.voters,
-            "old_voters": [],
-            "learners": self._cluster.learners,
-            "commit_index": applied_index,
-            "applied_index": applied_index,
-            "divergent_voters": self._cluster.divergent_voters,
-        }
+        return group_status(
+            voters=self._cluster.voters,
+            old_voters=[],
+            learners=self._cluster.learners,
+            commit_index=applied_index,
+            applied_index=applied_index,
+            divergent_voters=self._cluster.divergent_voters,
+        )
 
 
 class FakeClusterAdmin:

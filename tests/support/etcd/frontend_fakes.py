@@ -15,6 +15,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
+from quorate.net.wire.admin import GroupStatus
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import RejectReason
@@ -29,6 +30,7 @@ from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import make_authenticator
 from tests.support.fake_groups import FakeGroupBase
+from tests.support.node.status_documents import group_status
 
 TIMEOUT_MS = 5_000
 
@@ -220,8 +222,8 @@ class PipelineHarness(FakeGroupBase):
     def wall_ms(self) -> int:
         return self.time_ms
 
-    def describe(self) -> dict[str, Any]:
-        return {}
+    def describe(self) -> GroupStatus:
+        return group_status()
 
 
 def _padding(size_bytes: int) -> bytes:

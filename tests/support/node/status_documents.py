@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
+from quorate.net.wire.admin import GroupStatus, NodeStatus
+
 
 def group(service: str = "zookeeper", **changes: Any) -> dict[str, Any]:
     return {
         "group": 0 if service == "cluster" else 1,
         "service": service,
+        "name": service,
         "role": "leader",
         "leader": 0,
         "term": 7,
@@ -47,8 +52,12 @@ def member(node: int, **changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def status(**changes: Any) -> dict[str, Any]:
-    return {
+def group_status(**changes: Any) -> GroupStatus:
+    return msgspec.convert(group(**changes), GroupStatus)
+
+
+def status(**changes: Any) -> NodeStatus:
+    document = {
         "version": "0.1.0",
         "cluster": "orders",
         "cluster_id": "c" * 32,
@@ -60,6 +69,10 @@ def status(**changes: Any) -> dict[str, Any]:
         "incarnation": "0" * 32,
         "uptime_s": 12.5,
         "protocol": "raft",
+        "role": "leader",
+        "leader": 0,
+        "term": 7,
+        "ready": True,
         "members": [member(0), member(1), member(2), member(3, voter=False, connected=False)],
         "membership": {"version": 4, "pending_groups": {"1": 3}, "cluster_id": "c" * 32},
         "groups": [group(), group("cluster")],
@@ -71,7 +84,8 @@ def status(**changes: Any) -> dict[str, Any]:
         "wal_fsync_ms": 0.25,
         "wal_fsync_in_thread": False,
         "event_loop_max_stall_ms": 31.25,
-    } | changes
+    }
+    return msgspec.convert(document | changes, NodeStatus)
 
 
 FORMING = {

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import AuditSink, FrontendConfig, RejectReason
 from quorate.services.settings import ClientLimits
 from quorate.services.zookeeper.config import ZooKeeperConfig
@@ -26,6 +27,7 @@ from quorate.services.zookeeper.server.pending_requests import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.fake_groups import FakeGroupBase
+from tests.support.node.status_documents import group_status
 
 T = TypeVar("T")
 
@@ -77,9 +79,9 @@ class FakeGroup(FakeGroupBase):
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + self.now_ms()
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> GroupStatus:
         others = [node for node in self.cluster.nodes if node != self.node_id]
-        return {"voters": [self.node_id, *others], "learners": [], "caught_up": others, "snapshot_bytes": 0}
+        return group_status(voters=[self.node_id, *others], learners=[], caught_up=others, snapshot_bytes=0)
 
 
 class Node:

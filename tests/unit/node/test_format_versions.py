@@ -113,7 +113,7 @@ class UpgradedCluster(ZooKeeperCluster):
 
         self.run(write())
         self.pass_time(1)
-        return {(node.status()["format"], self.stores[number].cluster_format) for number, node in self.nodes.items()}
+        return {(node.status().format, self.stores[number].cluster_format) for number, node in self.nodes.items()}
 
 
 def test_newer_format_is_enabled_once_every_member_supports_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +136,7 @@ def test_new_member_must_support_the_cluster_format(monkeypatch: pytest.MonkeyPa
     cluster.start(3)
     with pytest.raises(AssertionError, match="still waiting"):
         cluster.change_membership(Add(0, 3, cluster.peer_address(3)), timeout_s=5)
-    assert f"reads format {NEWEST}; node" in str(cluster.nodes[3].status()["waiting_for"])
+    assert f"reads format {NEWEST}; node" in str(cluster.nodes[3].status().waiting_for)
     cluster.kill(3)
     cluster.upgraded.add(3)
     cluster.start(3)

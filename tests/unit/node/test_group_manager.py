@@ -69,11 +69,11 @@ def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(clust
     cluster.wait_for(lambda: SnapshotStore(cluster.disks[0]).newest(group))
     for number in range(5):
         cluster.append(group, bytes(10_000) + b"%d" % number)
-    assert cluster.nodes[0].status()["wal_segments"] > 4
+    assert cluster.nodes[0].status().wal_segments > 4
     cluster.execute(DropGroup(group))
     cluster.pass_time(0.5)
     assert all(group not in cluster.stored_groups(node) for node in range(3))
-    assert cluster.nodes[0].status()["wal_segments"] == 2, "only the active and the spare segment are needed"
+    assert cluster.nodes[0].status().wal_segments == 2, "only the active and the spare segment are needed"
     # Node 0 restarts from a snapshot of the directory that still lists the group.
     cluster.lose_power(0)
     started: list[str] = []
@@ -89,7 +89,7 @@ def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -
     cluster.lose_power(0)
     cluster.start(0)
     cluster.pass_time(2)
-    assert not cluster.holders(SERVICE_GROUP) and "zookeeper" not in cluster.nodes[0].status()["endpoints"]
+    assert not cluster.holders(SERVICE_GROUP) and "zookeeper" not in cluster.nodes[0].status().endpoints
     group = cluster.execute(CreateGroup("zookeeper", "paxos")).group
     assert group is not None
     cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None)
@@ -192,7 +192,7 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
     assert group is not None and unknown is not None
     cluster.wait_for(lambda: cluster.leader(group) == 1 or None, 120)
     statuses = [cluster.nodes[node].status() for node in range(3)]
-    assert [sorted(status["service_problems"]) for status in statuses] == [
+    assert [sorted(status.service_problems) for status in statuses] == [
         ["second", "unknown"],
         ["unknown"],
         ["second", "unknown"],
@@ -202,7 +202,7 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
     cluster.execute(Remove(0, 2))
     cluster.execute(DropGroup(unknown))
     cluster.wait_for(lambda: 2 in cluster.exit_errors or None)
-    assert not cluster.nodes[1].status()["service_problems"]
+    assert not cluster.nodes[1].status().service_problems
 
 
 def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: Cluster) -> None:
@@ -214,7 +214,7 @@ def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: 
     cluster.find_service = lambda node, name: None if node == 3 else HostedService(0, JOURNAL)
     cluster.execute(Add(0, 3, cluster.peer_address(3)))
     cluster.start_and_wait(3)
-    cluster.wait_for(lambda: cluster.nodes[3].status()["service_problems"] or None)
+    cluster.wait_for(lambda: cluster.nodes[3].status().service_problems or None)
     cluster.wait_for(lambda: not cluster.nodes[0].members.pending_groups() or None)
     advice = "the service journal is unknown to node 3 and has no replica there: upgrade or remove node 3"
     assert advice in rejection(Promote(0, 3))

@@ -74,7 +74,7 @@ def test_sleeping_peers_are_not_reported_as_down(protocol: str) -> None:
     cluster.pass_time(15)
     for node in cluster.nodes.values():
         status, peers = node.status(), node.peer_status
-        assert health(status)[0] and readyz(status)[0] and all(member["connected"] for member in status["members"])
+        assert health(status)[0] and readyz(status)[0] and all(member.connected for member in status.members)
         assert peers.lags() == dict.fromkeys(nodes, 0)
         assert not assess_change(node.members, Remove(0, 2), peers.connected_nodes(), peers.lags()).before.unreachable
 

@@ -21,6 +21,15 @@ import msgspec
 from quorate.cli.common.credentials import Credentials
 from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection
+from quorate.net.wire.admin import (
+    ChangeResponse,
+    Diagnostics,
+    MemberList,
+    NodeStatus,
+    ServiceList,
+    ServiceStatus,
+    ShardList,
+)
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
 from quorate.objects.protocol.task_info import TaskPage
@@ -49,327 +58,11 @@ class Endpoints:
     credentials: Credentials
 
 
-class MemberStatus(msgspec.Struct, frozen=True):
-    """One cluster member's addresses, connectivity and voting status, as the admin API reports them to the CLI.
-
-    `admin` is unset until the two nodes have connected.
-    """
-
-    node: int
-    peer: str
-    admin: str | None = None
-    connected: bool = False
-    voter: bool = True
-    resyncing: bool = False
-    """Whether the member lost its data directory. It votes again once it has caught up."""
-    leaving: bool = False
-    """Whether the member was removed, but some group has not applied the removal yet."""
-    incarnation: str | None = None
-    """Identifies the member's data directory. Unset if the member has never joined."""
-    replaces: int | None = None
-    """The member that this one will replace as a voter. The other member leaves in the same step."""
-
-
-class MembershipStatus(msgspec.Struct, frozen=True):
-    """The cluster's membership version and the consensus groups that have not adopted it, as reported to the CLI."""
-
-    version: int = 0
-    pending_groups: Mapping[str, int] = {}
-    """Maps each group that has not reached `version` to its current version."""
-    cluster_id: str | None = None
-
-
-class DirectoryStatus(msgspec.Struct, frozen=True):
-    """The group IDs in the group directory that a node has applied. The defaults stand for having no directory."""
-
-    groups: tuple[int, ...] = ()
-    next_group: int = 0
-
-    def is_dropped(self, group: int) -> bool:
-        return group < self.next_group and group not in self.groups
-
-
-class MemberList(msgspec.Struct, frozen=True):
-    """The cluster's members and membership version, as the CLI receives them from the admin API's `GET /members`."""
-
-    cluster: str
-    version: int
-    pending_groups: Mapping[str, int]
-    members: tuple[MemberStatus, ...]
-    cluster_id: str | None = None
-
-    def member(self, node: int) -> MemberStatus | None:
-        return next((member for member in self.members if member.node == node), None)
-
-
-class ServiceMemberStatus(msgspec.Struct, frozen=True):
-    """The state of one service on one member, as the CLI receives it from the admin API's `GET /services`."""
-
-    node: int
-    state: str
-    """One of "starting", "serving", "failed", "stopping" and "stopped", or "unknown" without a response."""
-    address: str | None = None
-    problem: str | None = None
-
-
-class ServiceStatus(msgspec.Struct, frozen=True):
-    """One service of the cluster, as the CLI receives it from the admin API's `GET /services`."""
-
-    name: str
-    enabled: bool
-    group: int | None
-    protocol: str | None
-    members: tuple[ServiceMemberStatus, ...]
-
-    def problems(self) -> list[str]:
-        """Return a message for each member that cannot serve the service."""
-        return [f"node {m.node} cannot serve {self.name}: {m.problem}" for m in self.members if m.state == "failed"]
-
-
-class _ServiceList(msgspec.Struct, frozen=True):
-    services: tuple[ServiceStatus, ...]
-
-
-class ShardStatus(msgspec.Struct, frozen=True):
-    """One shard in the admin API's `GET /shards`. See `quorate.node.sharding.description.ShardDescription`."""
-
-    shard: int
-    group: int
-    slot_count: int
-    slots: tuple[tuple[int, int], ...]
-    replicas: tuple[int, ...]
-    adding: tuple[int, ...]
-    removing: tuple[int, ...]
-    is_pinned: bool
-    leader: int | None
-    stats: Mapping[str, int]
-    """The leader's counters, such as `objects`, `size_bytes` and `calls`. Empty if no leader responded."""
-    needs_repair: bool = False
-    """Whether a replica is about to be added, removed or moved to follow the placement rules."""
-
-
-class ShardNodeStatus(msgspec.Struct, frozen=True):
-    """One member in the admin API's `GET /shards`. See `quorate.node.sharding.description.NodeDescription`."""
-
-    node: int
-    host: str
-    zone: str
-    replica_count: int
-    is_draining: bool
-    is_balanced: bool
-    is_reachable: bool
-    obstacle: str | None
-    """Why the node cannot take a new replica, such as "is not a voter yet"."""
-    is_handing_off: bool = False
-    """Whether the node still holds eventually consistent objects for slots that it no longer replicates."""
-
-
-class ReshardStatus(msgspec.Struct, frozen=True):
-    """The number of shards that a running reshard leads to, and how many slots it has moved."""
-
-    shard_count: int
-    moved_slots: int
-    total_slots: int
-
-
-class ShardList(msgspec.Struct, frozen=True):
-    """The shards and their placement, as the CLI receives them from the admin API's `GET /shards`."""
-
-    map_version: int
-    shards: tuple[ShardStatus, ...]
-    nodes: tuple[ShardNodeStatus, ...]
-    reshard: ReshardStatus | None
-    replica_count: int
-    leader_zone: str
-    has_eventual_objects: bool = False
-
-    def final_shard_count(self) -> int:
-        """Return the number of shards once the reshard in progress, if any, has finished."""
-        return len(self.shards) if self.reshard is None else self.reshard.shard_count
-
-
-class GroupStatus(msgspec.Struct, frozen=True):
-    """One node's role, term and log progress in one consensus group, as its admin API reports them to the CLI."""
-
-    group: int
-    service: str
-    role: str
-    leader: int | None
-    term: int
-    ready: bool
-    commit_index: int
-    applied_index: int
-    protocol: str = "raft"
-    term_label: str = ""
-    """The term in the protocol's own terminology. Empty if the node is from a release that supports only one
-    protocol.
-    """
-    snapshot_bytes: int = 0
-    voters: tuple[int, ...] = ()
-    learners: tuple[int, ...] = ()
-    caught_up: tuple[int, ...] = ()
-    """On a leader, the responsive peers that have stored all entries that were committed at the last heartbeat."""
-    old_voters: tuple[int, ...] = ()
-    """The outgoing voters during joint consensus, when decisions need a majority of both sets. Otherwise empty."""
-    divergent_voters: tuple[int, ...] = ()
-    """Voters whose data differs from that of the majority. In a tie, all voters are listed."""
-    store: Mapping[str, Any] = {}
-    """Statistics about the service's replicated state."""
-    frontend: Mapping[str, Any] = {}
-    """Statistics about the service's clients on this node."""
-    serving: bool = True
-    """Whether the node is serving clients."""
-    shard: int | None = None
-    name: str = ""
-    """The service's name, or for example `objects/3` for one of its shards. Empty if the node is too old."""
-
-    def term_name_and_value(self) -> tuple[str, str]:
-        """Return the protocol's name for a term and the current value, such as `("term", "7")`."""
-        name, _, value = (self.term_label or f"term {self.term}").partition(" ")
-        return name, value
-
-
-class RouterStatus(msgspec.Struct, frozen=True):
-    """One node's router of a service that can be sharded, as its admin API reports it to the CLI."""
-
-    service: str
-    group: int
-    """The group of the first shard."""
-    serving: bool
-    map_version: int
-    """This is 0 if the service has never been resharded."""
-    shards: Mapping[str, int]
-    """The group of each shard, by shard ID."""
-    frontend: Mapping[str, Any]
-
-
-class BackupStatus(msgspec.Struct, frozen=True):
-    """One node's view of the scheduled backups, as its admin API reports it to the CLI."""
-
-    destination: str
-    interval_s: int
-    last_success_s: int
-    """The Unix time of the newest backup that the node has seen, or 0."""
-    problem: str | None = None
-
-    def is_overdue(self, now_s: float) -> bool:
-        """Return whether no backup has succeeded for two intervals, as the alert `QuorateBackupOverdue` does."""
-        return not self.last_success_s or now_s - self.last_success_s > 2 * self.interval_s
-
-
-class CrlStatus(msgspec.Struct, frozen=True):
-    """The certificate revocation list that a listener enforces."""
-
-    digest: str
-    """Equal for two lists that revoke the same certificates."""
-    revoked: int
-    next_update_s: float | None = None
-    error: str = ""
-    """Why the node has refused the file's current content, if it has."""
-
-
-class NodeStatus(msgspec.Struct, frozen=True):
-    """The fields of a node's `GET /status` admin response that the CLI uses.
-
-    `role`, `leader` and `term` describe the first group.
-    """
-
-    cluster: str
-    node: int
-    protocol: str
-    role: str
-    leader: int | None
-    term: int
-    ready: bool
-    members: tuple[MemberStatus, ...]
-    groups: tuple[GroupStatus, ...]
-    """The service groups, followed by the cluster group. Empty while the node is forming or joining."""
-    routers: tuple[RouterStatus, ...] = ()
-    cluster_id: str | None = None
-    state: str = "member"
-    """One of "forming", "joining" and "member"."""
-    waiting_for: str | None = None
-    failure: str | None = None
-    """The error that has halted the node."""
-    stopping: bool = False
-    """The node is shutting down gracefully, during which it still responds and votes."""
-    version: str = "?"
-    readable_formats: tuple[int, ...] = ()
-    """The oldest and the newest format that the node's release reads."""
-    membership: MembershipStatus = MembershipStatus()
-    wal_bytes: int = 0
-    disk_full: bool = False
-    endpoints: Mapping[str, str] = {}
-    service_problems: Mapping[str, str] = {}
-    """The reason for each enabled service that the node cannot serve."""
-    directory: DirectoryStatus = DirectoryStatus()
-    backup: BackupStatus | None = None
-    settings: Mapping[str, Any] | None = None
-    """The node's configuration, in the shape of the TOML file. `None` if the node is too old to report it."""
-    protections: Mapping[str, tuple[str, ...]] = {}
-    """Maps each listener to the mechanisms that restrict access to it."""
-    trusted_cas: Mapping[str, tuple[str, ...]] = {}
-    """Maps each listener to the SHA-256 fingerprints of the CAs that it trusts."""
-    crls: Mapping[str, CrlStatus] = {}
-    """Maps each listener that has `tls.crl` to the revocation list in force."""
-    certificate_expiry_s: Mapping[str, float] = {}
-    """Maps each listener to the expiry time of its certificate, in Unix time."""
-
-    def services(self) -> list[str]:
-        """Return the names of the groups' services and of those that the node only routes."""
-        return [*dict.fromkeys(part.service for parts in (self.groups, self.routers) for part in parts)]
-
-    def eventual_stats(self) -> Mapping[str, int] | None:
-        """Return the router's statistics if the node has eventually consistent classes or data, otherwise None."""
-        return next((router.frontend for router in self.routers if "eventual_objects" in router.frontend), None)
-
-    def code_hash(self) -> int | None:
-        """Return the hash of the node's object classes, 0 if they are not loaded, or None if it serves no objects."""
-        frontends = [router.frontend for router in self.routers] + [group.frontend for group in self.groups]
-        return next((frontend["code_hash"] for frontend in frontends if "code_hash" in frontend), None)
-
-
 class StatusResponse(msgspec.Struct, frozen=True):
     """A node's status as the CLI fetched it from the admin API, both as a typed object and as raw JSON."""
 
     status: NodeStatus
     raw: dict[str, Any]
-
-
-class Diagnostics(msgspec.Struct, frozen=True):
-    """The admin API's response to `GET /diagnostics`. See `quorate.node.monitoring.diagnostics`."""
-
-    received_ms: int
-    responded_ms: int
-    """The node's Unix time when it received the request and when it responded."""
-    live_peers: tuple[int, ...] | None
-    """The peers whose heartbeats reach the node, or None if the cluster's format has no such heartbeats."""
-    ca_expiries_s: Mapping[str, tuple[float, ...]]
-    intermediate_expiries_s: Mapping[str, tuple[float, ...]]
-    """Map each listener to the expiry times of the CAs that it trusts, and of those in its certificate chain."""
-    free_bytes: int | None = None
-    fsync_ms: float | None = None
-    disk_error: str | None = None
-    """Why `fsync_ms`, and possibly `free_bytes`, could not be measured."""
-
-
-class ChangeResponse(msgspec.Struct, frozen=True):
-    """The admin API's response to a change that the CLI requested: what the node did or, in a dry run, would do."""
-
-    done: bool = False
-    changed: bool = True
-    """False if the cluster was already in the requested state."""
-    version: int = 0
-    lines: tuple[str, ...] = ()
-    problem: str | None = None
-    """The reason why the change is impossible."""
-    danger: str | None = None
-    """The risk that the change carries. A dangerous change is made only if it is forced."""
-    replicas_to_drain: int = 0
-    """If positive, the removal must be repeated once this many replicas have moved off the node."""
-    leader: int | None = None
-    """The group's leader, if the request must be sent there instead."""
-    leader_admin: str | None = None
 
 
 class AdminRequestError(Exception):
@@ -415,7 +108,7 @@ async def fetch_members(address: Address, credentials: Credentials, timeout_s: f
 
 async def fetch_services(address: Address, credentials: Credentials, timeout_s: float) -> dict[str, ServiceStatus]:
     """Fetch `GET /services` from an admin listener and return the services by name, or raise `AdminRequestError`."""
-    listing = _decode(await _get(address, credentials, "/services", timeout_s), _ServiceList)
+    listing = _decode(await _get(address, credentials, "/services", timeout_s), ServiceList)
     return {service.name: service for service in listing.services}
 
 

@@ -12,11 +12,7 @@ from functools import cached_property
 from quorate.cli.common.admin_client import (
     AccessDeniedError,
     AdminRequestError,
-    BackupStatus,
     Endpoints,
-    GroupStatus,
-    MemberStatus,
-    NodeStatus,
     NoTlsError,
     StatusResponse,
     UnreachableError,
@@ -26,6 +22,7 @@ from quorate.cli.common.admin_client import (
 )
 from quorate.cli.common.credentials import Credentials
 from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
+from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus
 from quorate.node.admin.health import MAX_LAG_ENTRIES
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
@@ -209,7 +206,7 @@ class ClusterView:
             if leadership is not None and not leadership.ready
         ]
         alarms = {
-            _explain_alarm(group.name or group.service, by_client=bool(group.frontend.get("raised_alarms")))
+            _explain_alarm(group.name, by_client=bool(group.frontend.get("raised_alarms")))
             for status in self.statuses()
             for group in status.groups
             if group.frontend.get("alarm")
@@ -246,7 +243,7 @@ class ClusterView:
         for status in self.statuses():
             for group in status.groups:
                 if group.divergent_voters:
-                    divergent.setdefault(group.name or group.service, set()).update(group.divergent_voters)
+                    divergent.setdefault(group.name, set()).update(group.divergent_voters)
         return [
             f"{service}: replicas have diverged; check the data of node {' and '.join(map(str, sorted(nodes)))}"
             for service, nodes in divergent.items()

@@ -9,11 +9,12 @@ from typing import Any
 
 import click
 
-from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, NodeStatus
+from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints
 from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_first_endpoint
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address, parse_address
 
 DEFAULT_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in (4181, 4182, 4183))

@@ -9,8 +9,8 @@ from collections.abc import Collection, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from quorate.cli.common.admin_client import NodeStatus
 from quorate.cli.common.cluster_status import ClusterView, format_nodes
+from quorate.net.wire.admin import NodeStatus
 
 _CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "authentication", "login"})
 _CONSEQUENCES: Final = MappingProxyType(

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
-from quorate.cli.common.admin_client import Diagnostics, NodeStatus
 from quorate.cli.common.cluster_status import format_expiry, format_nodes
 from quorate.cli.common.exposure_check import (
     crl_warnings,
@@ -24,6 +23,7 @@ from quorate.cli.common.exposure_check import (
 from quorate.cli.common.tables import format_bytes
 from quorate.cli.doctor.survey import Survey
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
+from quorate.net.wire.admin import Diagnostics, NodeStatus
 from quorate.node.config.config import StorageConfig
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
 

@@ -19,10 +19,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from quorate.cli.common.admin_client import GroupStatus, NodeStatus
 from quorate.cli.common.cluster_status import format_nodes, group_quorum, is_connected, lag_symptom, shard_of
 from quorate.cli.doctor.survey import Survey
 from quorate.consensus.api.quorums import Majority
+from quorate.net.wire.admin import GroupStatus, NodeStatus
 from quorate.node.config.protocols import CLUSTER_GROUP
 
 

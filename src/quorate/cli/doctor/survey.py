@@ -9,9 +9,7 @@ from dataclasses import dataclass, field
 
 from quorate.cli.common.admin_client import (
     AdminRequestError,
-    Diagnostics,
     Endpoints,
-    ShardList,
     UnknownRouteError,
     fetch_diagnostics,
     fetch_shards,
@@ -19,6 +17,7 @@ from quorate.cli.common.admin_client import (
 from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, query_cluster
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import to_command_error
+from quorate.net.wire.admin import Diagnostics, ShardList
 from quorate.node.config.protocols import CLUSTER_GROUP
 
 REQUEST_TIMEOUT_S = 6.0

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from quorate.cli.common.admin_client import ANONYMOUS, AdminRequestError, NodeStatus, fetch_status
+from quorate.cli.common.admin_client import ANONYMOUS, AdminRequestError, fetch_status
 from quorate.cli.common.cluster_dir import write_node_config
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 from quorate.lab.comparison.commits import WRITERS, Latencies, summarize_latencies
@@ -30,6 +30,7 @@ from quorate.lab.comparison.profiles import parse_variant
 from quorate.lab.comparison.testbed import put_request, range_request
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError, NotSentError
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import make_config
 

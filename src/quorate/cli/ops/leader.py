@@ -9,7 +9,7 @@ import time
 
 import click
 
-from quorate.cli.common.admin_client import ChangeResponse, Endpoints, resolve_wildcard
+from quorate.cli.common.admin_client import Endpoints, resolve_wildcard
 from quorate.cli.common.cluster_status import (
     ClusterView,
     Leadership,
@@ -30,6 +30,7 @@ from quorate.cli.common.endpoints import (
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
+from quorate.net.wire.admin import ChangeResponse
 from quorate.node.config.address import Address, parse_address
 
 DEFAULT_TIMEOUT_S = 10.0

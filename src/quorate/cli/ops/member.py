@@ -10,13 +10,14 @@ from typing import Any
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, MemberList, MemberStatus, NodeStatus
+from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.cluster_status import ClusterView, admin_address
 from quorate.cli.common.endpoints import Command, endpoint_option, fetch_cluster_view, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
+from quorate.net.wire.admin import MemberList, MemberStatus, NodeStatus
 from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.registry import SERVICES
@@ -213,7 +214,7 @@ def format_members(view: ClusterView) -> str:
 
 
 def group_name(status: NodeStatus, group: str) -> str:
-    return next((g.name or g.service for g in status.groups if str(g.group) == group), group)
+    return next((g.name for g in status.groups if str(g.group) == group), group)
 
 
 # --- changes ---------------------------------------------------------------------------------

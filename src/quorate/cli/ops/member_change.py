@@ -13,11 +13,7 @@ from quorate.cli.common.admin_client import (
     AccessDeniedError,
     AdminRequestError,
     ChangeOutcomeUnknownError,
-    ChangeResponse,
     Endpoints,
-    MemberList,
-    MemberStatus,
-    NodeStatus,
     fetch_members,
     fetch_services,
     request_change,
@@ -27,6 +23,7 @@ from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node, format_command
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError
 from quorate.cli.common.progress import ProgressDisplay
+from quorate.net.wire.admin import ChangeResponse, MemberList, MemberStatus, NodeStatus
 from quorate.node.config.address import Address
 
 CHANGE_TIMEOUT_S = 30.0
@@ -168,7 +165,7 @@ class MembershipWaiter:
         """The most recently received member list."""
         self._addresses = [address]
         self._add_admin_addresses(status.members)
-        self._group_names = {str(group.group): group.name or group.service for group in status.groups}
+        self._group_names = {str(group.group): group.name for group in status.groups}
         self._reported_versions: dict[str, int] = {}
         """The version at which each group was last reported as up to date."""
 

@@ -11,18 +11,13 @@ from collections.abc import Callable, Mapping
 import click
 import msgspec
 
-from quorate.cli.common.admin_client import (
-    AdminRequestError,
-    Endpoints,
-    ServiceStatus,
-    UnknownRouteError,
-    fetch_services,
-)
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, UnknownRouteError, fetch_services
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import POLL_INTERVAL_S, check_change_response, submit_change
+from quorate.net.wire.admin import ServiceStatus
 from quorate.node.config.address import Address
 from quorate.node.config.protocols import PROTOCOL_NAMES
 from quorate.services.registry import SERVICES

@@ -12,20 +12,14 @@ from typing import NamedTuple, TypeAlias
 import click
 import msgspec
 
-from quorate.cli.common.admin_client import (
-    AdminRequestError,
-    Endpoints,
-    ShardList,
-    ShardStatus,
-    UnknownRouteError,
-    fetch_shards,
-)
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, UnknownRouteError, fetch_shards
 from quorate.cli.common.cluster_status import admin_addresses
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
+from quorate.net.wire.admin import ShardList, ShardStatus
 from quorate.services.common.shard_map import MAX_SHARDS, MoveObstacle
 
 DEFAULT_TIMEOUT_S = 3600.0

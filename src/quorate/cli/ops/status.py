@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints, GroupStatus
+from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.cluster_status import (
     ClusterView,
     NodeQueryResult,
@@ -31,6 +31,7 @@ from quorate.cli.common.exposure_check import (
 )
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
+from quorate.net.wire.admin import GroupStatus
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
 
 EPILOG = """\b

@@ -17,7 +17,7 @@ from types import MappingProxyType
 
 import click
 
-from quorate.cli.common.admin_client import AdminRequestError, Endpoints, NodeStatus
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints
 from quorate.cli.common.cluster_dir import (
     SECRET_FILE,
     ClusterMetadata,
@@ -48,6 +48,7 @@ from quorate.cli.common.tables import render_table
 from quorate.cli.ops.console import link_for_output
 from quorate.cli.ops.shard import ShardAdmin, reshard_progress
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
 from quorate.services.registry import SERVICES

@@ -1,1 +1,1 @@
-"""Protocol definitions that clients and servers share: `etcd` for the etcd v3 API, and `zookeeper` for ZooKeeper."""
+"""Protocol definitions that clients and servers share: the etcd v3 API, ZooKeeper's protocol and the admin API."""

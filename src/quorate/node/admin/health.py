@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
+from quorate.net.wire.admin import GroupStatus, NodeStatus
+
 MAX_LAG_ENTRIES: Final = 10_000
 """A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""
 CLUSTER_SERVICE: Final = "cluster"
@@ -25,73 +27,73 @@ CheckResult: TypeAlias = tuple[bool, dict[str, Any]]
 """Whether the check passed, and the JSON response body with the details."""
 
 
-def livez(status: Mapping[str, Any]) -> CheckResult:
+def livez(status: NodeStatus) -> CheckResult:
     """Check that the node has not failed. Getting any response also proves that the event loop is running."""
-    failure = status["failure"]
+    failure = status.failure
     return failure is None, {"live": failure is None, "reasons": [] if failure is None else [failure]}
 
 
-def readyz(status: Mapping[str, Any]) -> CheckResult:
+def readyz(status: NodeStatus) -> CheckResult:
     """Check that every service can serve both reads and writes."""
     reasons = _not_ready_reasons(status)
     return not reasons, {"ready": not reasons, "reasons": reasons}
 
 
-def readyz_eventual(status: Mapping[str, Any]) -> CheckResult:
+def readyz_eventual(status: NodeStatus) -> CheckResult:
     """Check that the node can serve eventually consistent objects, which it also can without a quorum."""
     reasons = _node_reasons(status)
-    routers = [router for router in status.get("routers", ()) if "eventual_objects" in router["frontend"]]
+    routers = [router for router in status.routers if "eventual_objects" in router.frontend]
     if not routers:
         reasons.append("this node has loaded no eventually consistent classes")
     for router in routers:
-        if not router["serving"] or not router["frontend"]["code_hash"]:
-            reasons.append(f"{router['service']}: {_closed_reason(router['frontend'])}")
+        if not router.serving or not router.frontend["code_hash"]:
+            reasons.append(f"{router.service}: {_closed_reason(router.frontend)}")
     return not reasons, {"ready": not reasons, "reasons": reasons}
 
 
-def _node_reasons(status: Mapping[str, Any]) -> list[str]:
+def _node_reasons(status: NodeStatus) -> list[str]:
     """Return the reasons why the node is not ready that do not depend on a service."""
     reasons = []
-    if status["failure"] is not None:
-        reasons.append(f"the node has failed: {status['failure']}")
-    if status["state"] != "member":
-        waiting = f": {status['waiting_for']}" if status["waiting_for"] else ""
-        reasons.append(f"the node is {status['state']}{waiting}")
-    if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
+    if status.failure is not None:
+        reasons.append(f"the node has failed: {status.failure}")
+    if status.state != "member":
+        waiting = f": {status.waiting_for}" if status.waiting_for else ""
+        reasons.append(f"the node is {status.state}{waiting}")
+    if any(member.node == status.node and member.resyncing for member in status.members):
         reasons.append("the node lost its data and is resyncing from its peers")
-    if status["disk_full"]:
+    if status.disk_full:
         reasons.append("the disk is full: writes are rejected")
     return reasons
 
 
-def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
+def _not_ready_reasons(status: NodeStatus) -> list[str]:
     reasons = _node_reasons(status)
-    sharded = {router["service"]: router for router in status.get("routers", ()) if router["map_version"]}
-    if [group["service"] for group in status["groups"]] == [CLUSTER_SERVICE] and not sharded:
+    sharded = {router.service: router for router in status.routers if router.map_version}
+    if [group.service for group in status.groups] == [CLUSTER_SERVICE] and not sharded:
         reasons.append("no service runs on this node: it has just joined, or none is enabled")
     # A load balancer must keep using the other services. `health` reports those that cannot be served.
-    ignored = {CLUSTER_SERVICE, *status.get("service_problems", ())}
+    ignored = {CLUSTER_SERVICE, *status.service_problems}
     for service, router in sharded.items():
-        if service not in ignored and not router["serving"]:
-            reasons.append(f"{service}: {_closed_reason(router['frontend'])}")
-    for group in status["groups"]:
-        if group["service"] in ignored:
+        if service not in ignored and not router.serving:
+            reasons.append(f"{service}: {_closed_reason(router.frontend)}")
+    for group in status.groups:
+        if group.service in ignored:
             continue
-        if group["service"] not in sharded:
-            reasons += [f"{group['service']}: {reason}" for reason in _unavailable_reasons(group)]
-        if status["node"] in group["divergent_voters"]:
-            reasons.append(f"{_name(group)}: this node's data differs from that of other voters")
+        if group.service not in sharded:
+            reasons += [f"{group.service}: {reason}" for reason in _unavailable_reasons(group)]
+        if status.node in group.divergent_voters:
+            reasons.append(f"{group.name}: this node's data differs from that of other voters")
     return reasons
 
 
-def _unavailable_reasons(group: Mapping[str, Any]) -> Iterator[str]:
-    if group["leader"] is None:
+def _unavailable_reasons(group: GroupStatus) -> Iterator[str]:
+    if group.leader is None:
         yield "no leader is known"
-    elif group["role"] == "leader" and not group["ready"]:
+    elif group.role == "leader" and not group.ready:
         yield "this node is the leader but is not ready yet"
-    elif not group["serving"]:
-        yield _closed_reason(group["frontend"])
-    if (lag := group["commit_index"] - group["applied_index"]) > MAX_LAG_ENTRIES:
+    elif not group.serving:
+        yield _closed_reason(group.frontend)
+    if (lag := group.commit_index - group.applied_index) > MAX_LAG_ENTRIES:
         yield f"{lag} committed entries are not applied yet"
 
 
@@ -101,25 +103,20 @@ def _closed_reason(frontend: Mapping[str, int]) -> str:
     return "still applying the entries that were committed before startup"
 
 
-def _name(group: Mapping[str, Any]) -> str:
-    name: str = group.get("name", group["service"])
-    return name
-
-
-def health(status: Mapping[str, Any]) -> CheckResult:
+def health(status: NodeStatus) -> CheckResult:
     """Check that the node is a working member with disk space, and every group has a leader and consistent data."""
-    leaderless = [_name(group) for group in status["groups"] if group["leader"] is None]
-    divergent = {_name(group): group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
-    is_data_healthy = not leaderless and not divergent and not status["disk_full"]
-    problems = status.get("service_problems", {})
-    healthy = is_data_healthy and not problems and status["state"] == "member" and status["failure"] is None
+    leaderless = [group.name for group in status.groups if group.leader is None]
+    divergent = {group.name: group.divergent_voters for group in status.groups if group.divergent_voters}
+    is_data_healthy = not leaderless and not divergent and not status.disk_full
+    problems = status.service_problems
+    healthy = is_data_healthy and not problems and status.state == "member" and status.failure is None
     return healthy, {
         "healthy": healthy,
-        "state": status["state"],
-        "waiting_for": status["waiting_for"],
+        "state": status.state,
+        "waiting_for": status.waiting_for,
         "leaderless": leaderless,
         "divergent_voters": divergent,
-        "disk_full": status["disk_full"],
-        "failure": status["failure"],
+        "disk_full": status.disk_full,
+        "failure": status.failure,
         **({"service_problems": problems} if problems else {}),
     }

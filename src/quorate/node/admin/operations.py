@@ -33,6 +33,7 @@ from quorate.net.http1.messages import BadRequestError, Response, StreamingRespo
 from quorate.net.peer.handshake import LocalIdentity, cluster_protocol
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
+from quorate.net.wire.admin import ChangeResponse
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss, collect_eventual_reports
@@ -264,10 +265,13 @@ class AdminOperations:
             if request.forward and leader is not None and request.node is not None:
                 followed = [group for group in groups if group.leadership.leader == leader]
                 sent = all(node.request_leader_transfer(group, leader, request.node) for group in followed)
-                return json_response({"done": sent, "problem": None if sent else f"node {leader} is not connected"})
+                return json_response(
+                    ChangeResponse(done=sent, problem=None if sent else f"node {leader} is not connected")
+                )
             admin = node.admin_address(leader) if leader is not None else ""
             return json_response(
-                {"problem": "this node is not the leader", "leader": leader, "leader_admin": admin}, HTTPStatus.CONFLICT
+                ChangeResponse(problem="this node is not the leader", leader=leader, leader_admin=admin),
+                HTTPStatus.CONFLICT,
             )
         target = request.node if request.node is not None else node.peer_status.best_successor(led_groups[0])
         if target is None:
@@ -302,7 +306,7 @@ class AdminOperations:
         for sender in senders:
             if not await sender.enable_outbound():
                 return _rejection_response("no leader confirmed the change", HTTPStatus.SERVICE_UNAVAILABLE)
-        return json_response({"done": True, "lines": ["outbound requests are enabled"]})
+        return json_response(ChangeResponse(done=True, changed=True, lines=("outbound requests are enabled",)))
 
     # --- backup ------------------------------------------------------------------------------
 
@@ -518,20 +522,19 @@ def _change_response(
     status: HTTPStatus,
     replicas_to_drain: int = 0,
 ) -> Response:
-    return json_response(
-        {
-            "done": done,
-            "version": version,
-            "lines": lines,
-            "problem": problem if problem != verdict.danger else None,
-            "danger": verdict.danger,
-            "before": verdict.before,
-            "after": verdict.after,
-            **({"replicas_to_drain": replicas_to_drain} if replicas_to_drain else {}),
-        },
-        status,
+    response = ChangeResponse(
+        done=done,
+        changed=done,
+        version=version,
+        lines=tuple(lines),
+        problem=problem if problem != verdict.danger else None,
+        danger=verdict.danger,
+        before=verdict.before,
+        after=verdict.after,
+        replicas_to_drain=replicas_to_drain,
     )
+    return json_response(response, status)
 
 
 def _rejection_response(problem: str, status: HTTPStatus = HTTPStatus.OK) -> Response:
-    return json_response({"done": False, "version": 0, "lines": [], "problem": problem, "danger": None}, status)
+    return json_response(ChangeResponse(problem=problem), status)

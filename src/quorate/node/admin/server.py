@@ -38,6 +38,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.wire.admin import MemberList, NodeStatus
 from quorate.node.admin import health
 from quorate.node.admin.console import Console
 from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
@@ -79,7 +80,7 @@ FORBIDDEN_RESPONSE: Final = json_response(
 )
 
 
-def read_only_routes(status: Callable[[], dict[str, Any]], metrics: Callable[[], bytes]) -> dict[Route, Handler]:
+def read_only_routes(status: Callable[[], NodeStatus], metrics: Callable[[], bytes]) -> dict[Route, Handler]:
     """Return the read-only routes.
 
     `status` returns the status document, and `metrics` renders the Prometheus metrics.
@@ -95,16 +96,15 @@ def read_only_routes(status: Callable[[], dict[str, Any]], metrics: Callable[[],
     }
 
 
-def members_from_status(status: Mapping[str, Any]) -> dict[str, Any]:
+def members_from_status(status: NodeStatus) -> MemberList:
     """Extract the response to `GET /members` from the status document."""
-    membership = status["membership"]
-    return {
-        "cluster": status["cluster"],
-        "cluster_id": status["cluster_id"],
-        "version": membership["version"],
-        "pending_groups": membership["pending_groups"],
-        "members": status["members"],
-    }
+    return MemberList(
+        cluster=status.cluster,
+        cluster_id=status.cluster_id,
+        version=status.membership.version,
+        pending_groups=status.membership.pending_groups,
+        members=status.members,
+    )
 
 
 def _health_response(result: health.CheckResult) -> Response:

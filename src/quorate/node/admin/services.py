@@ -21,6 +21,7 @@ import msgspec
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.peer.transport import PeerTransport
+from quorate.net.wire.admin import ChangeResponse, ServiceList, ServiceMemberStatus, ServiceStatus
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, parse_body, wait_until_caught_up
 from quorate.node.admin.server import Body, Handler, Route
@@ -99,7 +100,7 @@ class ServiceOperations:
         for record in directory.groups.values() if directory.version else founding:
             records.setdefault(record.service, record)  # A sharded service is identified by its first group.
         names = dict.fromkeys([*SERVICES, *(name for name in records if records[name].group != CLUSTER_GROUP)])
-        return json_response({"services": [_describe(name, records.get(name), reports) for name in names]})
+        return json_response(ServiceList(tuple(_describe(name, records.get(name), reports) for name in names)))
 
     async def _enable(self, request: _EnableRequest) -> str | None:
         name = request.service
@@ -323,37 +324,29 @@ async def _respond(change: Callable[[Any], Awaitable[str | None]], request: obje
     try:
         note = await change(request)
     except _RejectedError as error:
-        return json_response({"done": False, "changed": False, "lines": [], "problem": str(error)})
+        return json_response(ChangeResponse(problem=str(error)))
     except OutcomeUnknownError:
         problem = "the cluster group lost its leader"
-        return json_response({"done": False, "lines": [], "problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
-    return json_response({"done": True, "changed": note is None, "lines": [note] if note else [], "problem": None})
+        return json_response(ChangeResponse(problem=problem), HTTPStatus.SERVICE_UNAVAILABLE)
+    return json_response(ChangeResponse(done=True, changed=note is None, lines=(note,) if note else ()))
 
 
-def _describe(name: str, record: GroupRecord | None, reports: dict[NodeId, ServiceReport | None]) -> dict[str, Any]:
+def _describe(name: str, record: GroupRecord | None, reports: dict[NodeId, ServiceReport | None]) -> ServiceStatus:
     """Return one service's entry in the response to `GET /services`."""
 
-    def state(report: ServiceReport | None) -> str:
-        if report is None:
-            return "unknown"
+    def state(report: ServiceReport) -> str:
         if record is None:
             return "stopping" if name in report.groups else "stopped"
         if name in report.problems:
             return "failed"
         return "serving" if record.group in report.serving else "starting"
 
-    return {
-        "name": name,
-        "enabled": record is not None,
-        "group": record and record.group,
-        "protocol": record and record.protocol,
-        "members": [
-            {
-                "node": node,
-                "state": state(report),
-                "address": report and report.addresses.get(name),
-                "problem": report and report.problems.get(name),
-            }
-            for node, report in reports.items()
-        ],
-    }
+    members = tuple(
+        ServiceMemberStatus(node, "unknown")
+        if report is None
+        else ServiceMemberStatus(node, state(report), report.addresses.get(name), report.problems.get(name))
+        for node, report in reports.items()
+    )
+    if record is None:
+        return ServiceStatus(name, enabled=False, group=None, protocol=None, members=members)
+    return ServiceStatus(name, enabled=True, group=record.group, protocol=record.protocol, members=members)

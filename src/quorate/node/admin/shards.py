@@ -16,11 +16,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from http import HTTPStatus
-from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from quorate.net.http1.messages import Response, json_response
+from quorate.net.wire.admin import ChangeResponse, ShardNodeStatus, ShardStatus
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import parse_body
 from quorate.node.admin.server import Body, Handler, Route
@@ -92,25 +93,28 @@ class ShardRoutes:
         if self._is_starting():
             problem = "this node has just started, and the cluster group has not confirmed the placement yet"
             return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
-        listing: dict[str, Any] = msgspec.to_builtins(describe_placement(store, router.group_id))
+        listing = describe_placement(store, router.group_id)
         # A deposed leader may not know it yet, so the highest term wins.
         claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
         leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
         health = self._operations.health()
         to_repair = shards_to_repair(store, health)
-        for shard in listing["shards"]:
-            shard["needs_repair"] = shard["shard"] in to_repair
-            shard["leader"], shard["stats"] = leaders.get(shard["group"], (None, {}))
-        for member in listing["nodes"]:
-            report = reports.get(member["node"])
-            member["is_reachable"] = report is not None
+
+        def complete_shard(shard: ShardStatus) -> ShardStatus:
+            leader, stats = leaders.get(shard.group, (None, {}))
+            return replace(shard, leader=leader, stats=stats, needs_repair=shard.shard in to_repair)
+
+        def complete_node(member: ShardNodeStatus) -> ShardNodeStatus:
+            report = reports.get(member.node)
             if report is not None and (eventual := report.eventual) is not None:
-                is_about_to_start = eventual.shard_count > 0 and not member["replica_count"]
-                member["is_handing_off"] = eventual.handoff_slots > 0 or is_about_to_start
-            member["obstacle"] = unavailable_reason(store, health, member["node"]) if store.shard_map else None
-        if router.eventual_report() is not None:
-            listing["has_eventual_objects"] = True
-        return json_response(listing)
+                is_about_to_start = eventual.shard_count > 0 and not member.replica_count
+                member = replace(member, is_handing_off=eventual.handoff_slots > 0 or is_about_to_start)
+            obstacle = unavailable_reason(store, health, member.node) if store.shard_map else None
+            return replace(member, is_reachable=report is not None, obstacle=obstacle)
+
+        shards, nodes = tuple(map(complete_shard, listing.shards)), tuple(map(complete_node, listing.nodes))
+        has_eventual_objects = router.eventual_report() is not None
+        return json_response(replace(listing, shards=shards, nodes=nodes, has_eventual_objects=has_eventual_objects))
 
     def _reshard(self, body: Body) -> Awaitable[Response]:
         request = parse_body(body, _ReshardRequest)
@@ -138,9 +142,9 @@ async def _respond(change: Awaitable[list[ReplicaMove] | None], *, dry_run: bool
         moves = await change
     except ClusterChangeError as error:
         status = HTTPStatus.SERVICE_UNAVAILABLE if error.code is ClusterErrorCode.UNKNOWN else HTTPStatus.OK
-        return json_response({"done": False, "changed": False, "lines": [], "problem": str(error)}, status)
+        return json_response(ChangeResponse(problem=str(error)), status)
     lines = ["the replicas are balanced"] if moves == [] else [*map(_describe_move, moves or ())]
-    return json_response({"done": not dry_run, "changed": moves != [] and not dry_run, "lines": lines, "problem": None})
+    return json_response(ChangeResponse(done=not dry_run, changed=moves != [] and not dry_run, lines=tuple(lines)))
 
 
 def _describe_move(move: ReplicaMove) -> str:

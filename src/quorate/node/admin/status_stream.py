@@ -21,6 +21,7 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.transport import PeerTransport
+from quorate.net.wire.admin import ConsoleStatus
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.event_log import MAX_EVENTS, ClusterEvent, EventLog
 from quorate.node.replication.messages import StatusRequest, StatusResponse
@@ -37,7 +38,7 @@ class StatusStream:
     def __init__(
         self,
         node: NodeId,
-        local_status: Callable[[], Mapping[str, Any]],
+        local_status: Callable[[], ConsoleStatus],
         event_log: EventLog,
         links: PeerTransport,
         schedule_flush: Callable[[], None],

@@ -17,6 +17,7 @@ from typing import Final, Literal, Protocol, runtime_checkable
 import msgspec
 
 from quorate.net.http1.messages import Response, json_response
+from quorate.net.wire.admin import ChangeResponse
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import parse_body
 from quorate.node.admin.server import Body, Handler, Route
@@ -70,6 +71,6 @@ class TaskRoutes:
         task_id, router = parse_body(body, _TaskRequest).id, self._router()
         problem = _NO_OBJECTS if router is None else await router.change_task(action, task_id, TIMEOUT_S)
         if problem is None:
-            return json_response({"done": True, "problem": None})
+            return json_response(ChangeResponse(done=True, changed=True))
         status = HTTPStatus.SERVICE_UNAVAILABLE if problem.code == "unknown" else HTTPStatus.OK
-        return json_response({"done": False, "problem": problem.message}, status)
+        return json_response(ChangeResponse(problem=problem.message), status)

@@ -20,11 +20,12 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from quorate.net.http1.messages import AnyResponse, StreamingResponse
+from quorate.net.wire.admin import BackupStatus
 from quorate.node.backup import destination
 from quorate.node.backup.destination import MAX_CLOCK_SKEW_S, Job, JobResult
 from quorate.node.config.config import NodeConfig
@@ -63,17 +64,17 @@ class BackupSchedule:
         self._list_problem = self._save_problem = ""
         self._process: subprocess.Popen[bytes] | None = None
 
-    def describe(self) -> dict[str, Any] | None:
+    def describe(self) -> BackupStatus | None:
         """Return the `backup` field of the status document, which is None if no backups are scheduled."""
         if not self._settings.destination:
             return None
-        return {
-            "destination": self._settings.destination,
-            "interval_s": self._settings.interval_s,
-            "last_success_s": self._newest_s,
-            "failures": self._failures,
-            "problem": self._list_problem or self._save_problem or None,
-        }
+        return BackupStatus(
+            destination=self._settings.destination,
+            interval_s=self._settings.interval_s,
+            last_success_s=self._newest_s,
+            failures=self._failures,
+            problem=self._list_problem or self._save_problem or None,
+        )
 
     async def run(self) -> None:
         """Follow the schedule until cancelled."""

@@ -21,13 +21,14 @@ import enum
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.net.peer.handshake_messages import HandshakeError, PeerIdentity, RejectionCode
+from quorate.net.wire.admin import MemberStatus
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
@@ -257,28 +258,7 @@ class PeerAdmission:
             return "; ".join(sorted(set(self._rejections.values()))) or "no member has been reached yet"
         return None
 
-    def describe(self) -> dict[str, Any]:
-        """Return the identity and membership fields of the node status."""
-        store, identity = self._store, self._identity
-        return {
-            "version": self._release,
-            "cluster": self._config.cluster,
-            "cluster_id": identity.cluster_id,
-            "state": self.state.value,
-            "waiting_for": self.waiting_for(),
-            "node": self.node,
-            "incarnation": identity.incarnation,
-            "protocol": identity.protocol,
-            "format": identity.format,
-            "readable_formats": [format_version.OLDEST, format_version.NEWEST],
-            "membership": {
-                "version": store.version,
-                "pending_groups": {str(group): version for group, version in store.pending_groups().items()},
-                "cluster_id": store.cluster_id,
-            },
-        }
-
-    def describe_members(self, connected: Collection[NodeId]) -> list[dict[str, Any]]:
+    def describe_members(self, connected: Collection[NodeId]) -> tuple[MemberStatus, ...]:
         """Return the status of every known node. `connected` lists the nodes that are reachable, including this one."""
         config, store = self._config, self._store
         members = {**store.leaving, **store.members}
@@ -287,19 +267,19 @@ class PeerAdmission:
         for node, address in sorted(addresses.items()):
             member = members.get(node)
             descriptions.append(
-                {
-                    "node": node,
-                    "peer": address,
-                    "admin": self.admin_address(node),
-                    "connected": node in connected,
-                    "voter": member.voter if member is not None else node in config.members and not config.join,
-                    "resyncing": member is not None and member.auto_promote,
-                    "leaving": node in store.leaving,
-                    "incarnation": member.incarnation if member is not None else "",
-                    "replaces": member.replaces if member is not None and member.replaces in members else None,
-                }
+                MemberStatus(
+                    node=node,
+                    peer=address,
+                    admin=self.admin_address(node),
+                    connected=node in connected,
+                    voter=member.voter if member is not None else node in config.members and not config.join,
+                    resyncing=member is not None and member.auto_promote,
+                    leaving=node in store.leaving,
+                    incarnation=member.incarnation if member is not None else "",
+                    replaces=member.replaces if member is not None and member.replaces in members else None,
+                )
             )
-        return descriptions
+        return tuple(descriptions)
 
     def on_membership_change(self) -> None:
         """Discard the unknown peers and join requests that the new membership has made obsolete."""

@@ -15,9 +15,10 @@ import asyncio
 import contextlib
 import statistics
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorate.net.http1.messages import Response, json_response
+from quorate.net.wire.admin import Diagnostics
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.security.tls_reloader import TlsFiles
 
@@ -35,19 +36,25 @@ MAX_REST_S: Final = 5.0
 """Limits the rest after a hung disk has recovered, during which the result is outdated."""
 
 
-class Diagnostics:
+class _ProbeResult(NamedTuple):
+    free_bytes: int | None = None
+    fsync_ms: float | None = None
+    error: str | None = None
+
+
+class DiagnosticsReporter:
     """Reports a node's disk latency, free space, clock, CA expiry times and the peers that it hears from."""
 
     def __init__(
         self,
         environment: NodeEnvironment,
         tls: Mapping[str, TlsFiles],
-        live_peers: Callable[[], list[int] | None],
+        live_peers: Callable[[], list[int]],
     ) -> None:
         self._environment = environment
         self._tls = tls
         self._live_peers = live_peers
-        self._probe: asyncio.Future[dict[str, object]] | None = None
+        self._probe: asyncio.Future[_ProbeResult] | None = None
         self._next_probe_s = 0.0
 
     async def respond(self, body: object) -> Response:
@@ -58,32 +65,32 @@ class Diagnostics:
             self._probe = asyncio.get_running_loop().run_in_executor(None, self._probe_disk)
         probe = self._probe
         await asyncio.wait([probe], timeout=PROBE_TIMEOUT_S)
-        disk = probe.result() if probe.done() else {"disk_error": f"no result within {PROBE_TIMEOUT_S:g} s"}
-        return json_response(
-            {
-                **disk,
-                "ca_expiries_s": {listener: files.ca_expiries_s for listener, files in self._tls.items()},
-                "intermediate_expiries_s": {
-                    listener: files.intermediate_expiries_s for listener, files in self._tls.items()
-                },
-                "live_peers": self._live_peers(),
-                "received_ms": received_ms,
-                "responded_ms": self._environment.wall_ms(),
-            }
+        disk = probe.result() if probe.done() else _ProbeResult(error=f"no result within {PROBE_TIMEOUT_S:g} s")
+        tls = self._tls.items()
+        response = Diagnostics(
+            received_ms=received_ms,
+            responded_ms=self._environment.wall_ms(),
+            live_peers=tuple(self._live_peers()),
+            ca_expiries_s={listener: tuple(files.ca_expiries_s) for listener, files in tls},
+            intermediate_expiries_s={listener: tuple(files.intermediate_expiries_s) for listener, files in tls},
+            free_bytes=disk.free_bytes,
+            fsync_ms=disk.fsync_ms,
+            disk_error=disk.error,
         )
+        return json_response(response)
 
-    def _probe_disk(self) -> dict[str, object]:
+    def _probe_disk(self) -> _ProbeResult:
         """Return the disk's part of the response. This blocks."""
-        result: dict[str, object] = {}
+        free_bytes = fsync_ms = problem = None
         started_s = self._environment.clock()
         try:
-            result["free_bytes"] = self._environment.disk.free_bytes()
-            result["fsync_ms"] = round(self._measure_fsync_s() * 1000, 3)
+            free_bytes = self._environment.disk.free_bytes()
+            fsync_ms = round(self._measure_fsync_s() * 1000, 3)
         except OSError as error:
-            result["disk_error"] = error.strerror or str(error)
+            problem = error.strerror or str(error)
         now_s = self._environment.clock()
         self._next_probe_s = max(self._next_probe_s, now_s + min(REST_FACTOR * (now_s - started_s), MAX_REST_S))
-        return result
+        return _ProbeResult(free_bytes, fsync_ms, problem)
 
     def _measure_fsync_s(self) -> float:
         """Return the median duration of a write and its sync. The median ignores that the first one allocates space."""

@@ -13,11 +13,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import Leadership, NodeId, Role
+from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, RouterStatus
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -129,7 +130,7 @@ class NodeMetrics:
 
 _GROUP_LABELS: Final = ("service", "shard")
 """These come last, so that a series without a value for `shard` omits that label."""
-# Maps a status key to the name and help text of its gauge. Booleans become 0 or 1.
+# Maps a status field to the name and help text of its gauge. Booleans become 0 or 1.
 _NODE_GAUGES: Final = MappingProxyType(
     {
         "uptime_s": ("uptime_seconds", "Time since the node started."),
@@ -255,7 +256,7 @@ class PrometheusExporter:
 
     def __init__(
         self,
-        status: Callable[[], Mapping[str, Any]],
+        status: Callable[[], NodeStatus],
         metrics: NodeMetrics,
         scheduler: Scheduler,
         memory: MemoryBudget,
@@ -280,7 +281,7 @@ class PrometheusExporter:
 
 
 def _create_collector(
-    status: Callable[[], Mapping[str, Any]], metrics: NodeMetrics, scheduler: Scheduler, memory: MemoryBudget
+    status: Callable[[], NodeStatus], metrics: NodeMetrics, scheduler: Scheduler, memory: MemoryBudget
 ) -> Collector:
     from prometheus_client.registry import Collector
 
@@ -290,30 +291,30 @@ def _create_collector(
         def collect(self) -> Iterator[Metric]:
             document = status()
             yield from _node_metrics(document)
-            yield from _backup_metrics(document.get("backup"))
+            yield from _backup_metrics(document.backup)
             # The series are labeled by service and shard, so of groups with the same name only the oldest is exported.
-            oldest: dict[str, Mapping[str, Any]] = {}
-            for group in document["groups"]:
-                oldest.setdefault(group.get("name", group["service"]), group)
+            oldest: dict[str, GroupStatus] = {}
+            for group in document.groups:
+                oldest.setdefault(group.name, group)
             yield from _group_metrics([*oldest.values()])
-            routers = [router for router in document.get("routers", ()) if router["map_version"]]
-            yield from _service_metrics([*oldest.values(), *routers])
+            routers = [router for router in document.routers if router.map_version]
+            yield from _service_metrics([*oldest.values()], routers)
             yield from _slot_map_metrics(routers)
-            yield from _eventual_metrics(document.get("routers", ()))
+            yield from _eventual_metrics(document.routers)
             yield from _counter_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 
     return NodeCollector()
 
 
-def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
     from prometheus_client.metrics_core import GaugeMetricFamily, InfoMetricFamily
 
-    info = {"version": status["version"], "protocol": status["protocol"]}
+    info = {"version": status.version, "protocol": status.protocol}
     yield InfoMetricFamily("quorate_build", "Version of Quorate, and the consensus protocols that it runs.", info)
     for key, (name, help_text) in _NODE_GAUGES.items():
-        yield GaugeMetricFamily(f"quorate_{name}", help_text, float(status[key]))
-    longest_s = status["event_loop_max_stall_ms"] / 1000
+        yield GaugeMetricFamily(f"quorate_{name}", help_text, float(getattr(status, key)))
+    longest_s = status.event_loop_max_stall_ms / 1000
     yield GaugeMetricFamily("quorate_event_loop_max_stall_seconds", "Longest event loop stall.", longest_s)
     expiry = GaugeMetricFamily(
         "quorate_certificate_expiry_timestamp_seconds",
@@ -321,42 +322,40 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
         None,
         ["listener"],
     )
-    for listener, expiry_s in status["certificate_expiry_s"].items():
+    for listener, expiry_s in status.certificate_expiry_s.items():
         expiry.add_metric([listener], expiry_s)
     yield expiry
     states = GaugeMetricFamily(
         "quorate_state", "1 for the state that the node is in, 0 for the others.", None, ["state"]
     )
     for state in ("forming", "joining", "member"):
-        states.add_metric([state], float(status["state"] == state))
+        states.add_metric([state], float(status.state == state))
     yield states
 
     roles = dict.fromkeys(("voter", "learner", "resyncing", "leaving"), 0)
-    for member in status["members"]:
+    for member in status.members:
         roles[_member_role(member)] += 1
     members = GaugeMetricFamily("quorate_members", "Number of cluster members by role.", None, ["role"])
     for role, count in roles.items():
         members.add_metric([role], float(count))
     yield members
-    connected = sum(member["connected"] for member in status["members"])
+    connected = sum(member.connected for member in status.members)
     yield GaugeMetricFamily("quorate_members_connected", "Members connected to this node, itself included.", connected)
-    membership = status["membership"]
-    yield GaugeMetricFamily(
-        "quorate_membership_version", "Number of committed membership changes.", membership["version"]
-    )
+    membership = status.membership
+    yield GaugeMetricFamily("quorate_membership_version", "Number of committed membership changes.", membership.version)
     yield GaugeMetricFamily(
         "quorate_membership_pending_groups",
         "Groups that have not adopted the latest membership change yet.",
-        len(membership["pending_groups"]),
+        len(membership.pending_groups),
     )
 
 
-def _backup_metrics(backup: Mapping[str, Any] | None) -> Iterator[Metric]:
+def _backup_metrics(backup: BackupStatus | None) -> Iterator[Metric]:
     """Yield families that have no samples unless backups are scheduled, so that their alerts stay silent."""
     counters = {"failures": ("backup_failures", "Failed attempts to list, save or delete scheduled backups.")}
     for key, family in _statistic_families(_BACKUP_GAUGES, counters, ()).items():
         if backup is not None:
-            family.add_metric([], float(backup["problem"] is not None if key == "is_failing" else backup[key]))
+            family.add_metric([], float(backup.problem is not None if key == "is_failing" else getattr(backup, key)))
         yield family
 
 
@@ -379,11 +378,12 @@ def _flow_control_metrics(scheduler: Scheduler, memory: MemoryBudget) -> Iterato
     yield from (jobs, busy, used, limit)
 
 
-def _member_role(member: Mapping[str, Any]) -> str:
-    for role in ("leaving", "resyncing", "voter"):
-        if member[role]:
-            return role
-    return "learner"
+def _member_role(member: MemberStatus) -> str:
+    if member.leaving:
+        return "leaving"
+    if member.resyncing:
+        return "resyncing"
+    return "voter" if member.voter else "learner"
 
 
 def _label_values(name: str) -> list[str]:
@@ -391,7 +391,7 @@ def _label_values(name: str) -> list[str]:
     return name.split("/")
 
 
-def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _group_metrics(groups: Sequence[GroupStatus]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
     def family(name: str, help_text: str, *labels: str) -> GaugeMetricFamily:
@@ -414,19 +414,19 @@ def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     )
     gauges = {key: family(name, help_text) for key, (name, help_text) in _GROUP_GAUGES.items()}
     for group in groups:
-        labels = _label_values(group.get("name", group["service"]))
-        has_leader.add_metric(labels, float(group["leader"] is not None))
-        is_leader.add_metric(labels, float(group["role"] == "leader"))
-        lag.add_metric(labels, max(0, group["commit_index"] - group["applied_index"]))
-        if group["role"] == "leader":
-            for peer, index in group["match_indexes"].items():
-                peer_lag.add_metric([str(peer), *labels], max(0, group["last_index"] - index))
-        divergent.add_metric(labels, float(len(group["divergent_voters"])))
-        corruption_checks.add_metric(labels, group["corruption_checks"])
-        for role, key in (("voter", "voters"), ("learner", "learners"), ("old_voter", "old_voters")):
-            group_members.add_metric([role, *labels], len(group[key]))
+        labels = _label_values(group.name)
+        has_leader.add_metric(labels, float(group.leader is not None))
+        is_leader.add_metric(labels, float(group.role == "leader"))
+        lag.add_metric(labels, max(0, group.commit_index - group.applied_index))
+        if group.role == "leader":
+            for peer, index in group.match_indexes.items():
+                peer_lag.add_metric([str(peer), *labels], max(0, group.last_index - index))
+        divergent.add_metric(labels, float(len(group.divergent_voters)))
+        corruption_checks.add_metric(labels, group.corruption_checks)
+        for role, nodes in (("voter", group.voters), ("learner", group.learners), ("old_voter", group.old_voters)):
+            group_members.add_metric([role, *labels], len(nodes))
         for key, gauge in gauges.items():
-            gauge.add_metric(labels, float(group[key]))
+            gauge.add_metric(labels, float(getattr(group, key)))
     yield from (has_leader, is_leader, lag, peer_lag, group_members, divergent, corruption_checks, *gauges.values())
 
 
@@ -446,7 +446,7 @@ def _statistic_families(
     return families
 
 
-def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _service_metrics(groups: Sequence[GroupStatus], routers: Sequence[RouterStatus]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import GaugeMetricFamily
 
     common_families = _statistic_families(_SUMMARY_GAUGES, _SUMMARY_COUNTERS)
@@ -456,11 +456,13 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
         "Service-specific statistics about the replicated data (store) and this node's clients (frontend).",
         labels=["part", "name", *_GROUP_LABELS],
     )
-    for group in groups:
-        values = _label_values(group.get("name", group["service"]))
+    sources = [(group.name, {"store": group.store, "frontend": group.frontend}) for group in groups]
+    sources += [(router.service, {"frontend": router.frontend}) for router in routers]
+    for name, parts in sources:
+        values = _label_values(name)
         families = shard_families if len(values) == len(_GROUP_LABELS) else common_families
-        for part in ("store", "frontend"):
-            for key, value in group.get(part, {}).items():
+        for part, statistics in parts.items():
+            for key, value in statistics.items():
                 if key in families:
                     families[key].add_metric(values, float(value))
                 elif key not in _EVENTUAL_GAUGES and key not in _EVENTUAL_COUNTERS:
@@ -468,15 +470,15 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     yield from (*shard_families.values(), service_values)
 
 
-def _eventual_metrics(routers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _eventual_metrics(routers: Sequence[RouterStatus]) -> Iterator[Metric]:
     for key, family in _statistic_families(_EVENTUAL_GAUGES, _EVENTUAL_COUNTERS).items():
         for router in routers:
-            if (value := router.get("frontend", {}).get(key)) is not None:
-                family.add_metric([router["service"]], value / 1000 if key.endswith("_ms") else value)
+            if (value := router.frontend.get(key)) is not None:
+                family.add_metric([router.service], value / 1000 if key.endswith("_ms") else value)
         yield family
 
 
-def _slot_map_metrics(routers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _slot_map_metrics(routers: Sequence[RouterStatus]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import GaugeMetricFamily
 
     # Every shard is listed, so that an alert can name one whose replicas are all down and export nothing.
@@ -485,9 +487,9 @@ def _slot_map_metrics(routers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
         "quorate_reshard_remaining_slots", "Slots that a reshard has yet to move, or 0.", labels=["service"]
     )
     for router in routers:
-        remaining.add_metric([router["service"]], router["remaining_slots"])
-        for shard in router["shards"]:
-            known.add_metric([router["service"], shard], 1)
+        remaining.add_metric([router.service], router.remaining_slots)
+        for shard in router.shards:
+            known.add_metric([router.service, shard], 1)
     yield from (known, remaining)
 
 

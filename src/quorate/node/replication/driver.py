@@ -31,7 +31,6 @@ import heapq
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendSnapshot, Tick
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -90,7 +89,7 @@ class Driver:
         self._wal = wal
         self._outbox = outbox
         self._quiescence = quiescence
-        self._sync_policy = SyncPolicy()
+        self.sync_policy = SyncPolicy()
         self._stall_detector = stall_detector
         self._clock = clock
         """Returns seconds, for durations within one event loop iteration, during which the loop's own clock may not
@@ -194,17 +193,6 @@ class Driver:
         """Invoke `callback` once all records that were appended before this call are durable."""
         self._next_block.durable_callbacks.append(callback)
         self.schedule()
-
-    def describe(self) -> dict[str, Any]:
-        """Return the WAL's part of the node status."""
-        wal, policy = self._wal, self._sync_policy
-        return {
-            "wal_bytes": wal.size_bytes(),
-            "wal_segments": len(wal.segments()),
-            "disk_full": wal.is_full,
-            "wal_fsync_ms": round(policy.estimate_ms, 3),
-            "wal_fsync_in_thread": policy.use_thread,
-        }
 
     # --- GroupHost ---------------------------------------------------------------------------
 
@@ -333,7 +321,7 @@ class Driver:
         if not block.has_records:
             self._on_block_durable(block)
             return
-        if self._sync_policy.use_thread:
+        if self.sync_policy.use_thread:
             self._sync_task = self._loop.create_task(self._sync_in_thread(block), name="log-sync")
             self._sync_task.add_done_callback(self._on_sync_done)
         else:
@@ -354,7 +342,7 @@ class Driver:
 
     def _record_sync_duration(self, block: _FsyncBatch, duration_ms: float) -> None:
         block.sync_ms = int(duration_ms)
-        self._sync_policy.observe(duration_ms)
+        self.sync_policy.observe(duration_ms)
         self._stall_detector.on_sync_finished(self.now_ms(), duration_ms)
 
     def _on_sync_done(self, task: asyncio.Task[None]) -> None:

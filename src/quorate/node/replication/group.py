@@ -11,7 +11,6 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.membership import CONFIG_PREFIX
@@ -27,6 +26,7 @@ from quorate.consensus.api.replica import (
     Role,
 )
 from quorate.net.peer.connection import Direction
+from quorate.net.wire.admin import GroupStatus
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, ApplyLagGate
 from quorate.node.replication.corruption_check import CorruptionChecker
@@ -262,41 +262,41 @@ class ReplicatedGroup:
     def wall_ms(self) -> int:
         return self._host.wall_ms()
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> GroupStatus:
         """Return this group's part of the node status."""
         status = self.replica.status()
-        return {
-            "group": self.group_id,
-            "service": self.service_name,
-            "shard": self.shard,
-            "name": self.name,
-            "protocol": self.protocol.name,
-            "role": status.role.value,
-            "leader": status.leader,
-            "term": status.term,
-            "term_label": self.protocol.describe_term(status.term),
-            "ready": status.ready and self.opened.is_set(),
-            "serving": self.opened.is_set(),
-            "asleep": self.is_asleep,
-            "protocol_state": status.protocol_state,
-            "voters": list(status.voters),
-            "learners": list(status.learners),
-            "old_voters": list(self.replica.configuration().old_voters),
-            "membership_version": self.replica.committed_config_version(),
-            "commit_index": status.commit_index,
-            "applied_index": self.applied_index,
-            "last_index": status.last_index,
-            "match_indexes": {str(peer): index for peer, index in status.match_indexes.items()},
-            "caught_up": list(status.caught_up),
-            "snapshot_index": self.snapshot_index,
-            "snapshot_bytes": self.snapshot_bytes,
-            "queued_write_cost": self.proposals.admission.queued_cost,
-            "in_flight_write_cost": self.proposals.admission.in_flight_cost(),
-            "corruption_checks": self.corruption_checker.completed_checks,
-            "divergent_voters": self.corruption_checker.divergent_voters(),
-            "store": self.store.stats(),
-            "frontend": self.frontend.stats(),
-        }
+        return GroupStatus(
+            group=self.group_id,
+            service=self.service_name,
+            shard=self.shard,
+            name=self.name,
+            protocol=self.protocol.name,
+            role=status.role.value,
+            leader=status.leader,
+            term=status.term,
+            term_label=self.protocol.describe_term(status.term),
+            ready=status.ready and self.opened.is_set(),
+            serving=self.opened.is_set(),
+            asleep=self.is_asleep,
+            protocol_state=status.protocol_state,
+            voters=tuple(status.voters),
+            learners=tuple(status.learners),
+            old_voters=tuple(self.replica.configuration().old_voters),
+            membership_version=self.replica.committed_config_version(),
+            commit_index=status.commit_index,
+            applied_index=self.applied_index,
+            last_index=status.last_index,
+            match_indexes={str(peer): index for peer, index in status.match_indexes.items()},
+            caught_up=tuple(status.caught_up),
+            snapshot_index=self.snapshot_index,
+            snapshot_bytes=self.snapshot_bytes,
+            queued_write_cost=self.proposals.admission.queued_cost,
+            in_flight_write_cost=self.proposals.admission.in_flight_cost(),
+            corruption_checks=self.corruption_checker.completed_checks,
+            divergent_voters=tuple(self.corruption_checker.divergent_voters()),
+            store=self.store.stats(),
+            frontend=self.frontend.stats(),
+        )
 
     def is_ready_leader(self) -> bool:
         """Return whether this node is the group's leader and is ready to serve."""

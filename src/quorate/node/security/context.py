@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.net.wire.admin import CrlStatus
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer
@@ -78,7 +79,7 @@ class SecurityContext:
         if self.audit is not None:
             files.credentials.on_rejected = partial(self.audit.record_rejected_connection, listener)
 
-    def crl_status(self) -> dict[str, dict[str, object]]:
+    def crl_status(self) -> dict[str, CrlStatus]:
         """Describe the revocation list of each listener that has one."""
         return {listener: crl.status() for crl in self.crls.values() for listener in crl.listeners}
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.net.wire.admin import CrlStatus
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.tls_reloader import stat_files
 from quorate.storage.datadir.atomic_rename import replace_file
@@ -72,14 +73,14 @@ class CrlFile:
         self._save_copy()
         return ""
 
-    def status(self) -> dict[str, object]:
+    def status(self) -> CrlStatus:
         """Describe the list in force, for the node's status."""
-        return {
-            "digest": self._list.digest,
-            "revoked": self._list.count,
-            "next_update_s": self._list.next_update_s,
-            "error": self._error,
-        }
+        return CrlStatus(
+            digest=self._list.digest,
+            revoked=self._list.count,
+            next_update_s=self._list.next_update_s,
+            error=self._error,
+        )
 
     def _load(self, previous: RevocationList | None) -> RevocationList:
         from cryptography import x509  # slow to import, and most nodes do not use TLS

@@ -13,10 +13,11 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
+from quorate.net.wire.admin import RouterStatus
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
@@ -161,17 +162,17 @@ class HostedRouter:
             self._next_idle_tick_ms = now_ms + IDLE_TICK_INTERVAL_MS
             self.router.tick(now_ms)
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> RouterStatus:
         """Return this router's part of the node status."""
-        return {
-            "service": self.service_name,
-            "group": self.group_id,
-            "serving": self.is_open,
-            "map_version": self._shard_map.version,
-            "shards": {str(shard): group for shard, group in self._shard_map.groups.items()},
-            "remaining_slots": remaining_slot_count(self._shard_map),
-            "frontend": self.router.stats(),
-        }
+        return RouterStatus(
+            service=self.service_name,
+            group=self.group_id,
+            serving=self.is_open,
+            map_version=self._shard_map.version,
+            shards={str(shard): group for shard, group in self._shard_map.groups.items()},
+            remaining_slots=remaining_slot_count(self._shard_map),
+            frontend=self.router.stats(),
+        )
 
     def eventual_report(self) -> EventualReport | None:
         """Return the state of eventual replication, or None if the router has no such classes or data."""

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.net.wire.admin import QuorumSummary
 from quorate.services.membership.commands import NO_NODE, Add, Drain, Member, Promote, Remove, VersionReached
 from quorate.services.membership.store import ClusterStore
 
@@ -28,23 +29,6 @@ class Transfer(msgspec.Struct, frozen=True):
 
 Change: TypeAlias = Add | Promote | Remove | Transfer
 """An `Add` with `replaces` is assessed as the complete replacement, including the final swap."""
-
-
-class QuorumSummary(msgspec.Struct, frozen=True):
-    """The voters, quorum size and fault tolerance of the cluster, before or after a change. All lists are sorted."""
-
-    voters: list[int]
-    learners: list[int]
-    quorum: int
-    """The number of voters that must agree."""
-    tolerated: int
-    """The number of voter failures that the cluster tolerates, starting with all voters reachable."""
-    unreachable: list[int]
-    """The voters that are currently unreachable."""
-    spare: int
-    """The number of additional voters that may fail now. A negative value is the number of voters missing for a
-    quorum.
-    """
 
 
 class ChangeAssessment(msgspec.Struct, frozen=True):

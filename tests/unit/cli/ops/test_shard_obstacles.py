@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quorate.cli.common.admin_client import ShardList, ShardStatus
 from quorate.cli.ops.shard import _obstacles
+from quorate.net.wire.admin import ShardList, ShardStatus
 from quorate.services.common.shard_map import MoveObstacle
 
 

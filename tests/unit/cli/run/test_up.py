@@ -21,7 +21,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.common.admin_client import AdminRequestError, NodeStatus, StatusResponse, fetch_status
+from quorate.cli.common.admin_client import AdminRequestError, StatusResponse, fetch_status
 from quorate.cli.common.cluster_dir import (
     ClusterMetadata,
     locked_directory,
@@ -44,6 +44,7 @@ from quorate.cli.run.local_cluster import (
 from quorate.cli.run.supervisor import Supervisor
 from quorate.cli.run.up import format_next_steps
 from quorate.common.runtime.log_config import LogConfig
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
 from quorate.node.config.security import AdminConfig

@@ -9,12 +9,14 @@ from http import HTTPStatus
 from typing import Any, TypeVar
 
 import h11
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz, readyz_eventual
 from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
@@ -95,7 +97,7 @@ def call_router(method: str, path: str, body: bytes = b"", **changes: Any) -> tu
 def test_status_is_json() -> None:
     code, body = call_router("GET", "/status")
     assert code == HTTPStatus.OK
-    assert json.loads(body) == status()
+    assert msgspec.json.decode(body, type=NodeStatus) == status()
 
 
 def test_members_endpoint_returns_the_membership_from_the_status() -> None:
@@ -394,7 +396,7 @@ def test_client_that_never_reads_its_response_is_disconnected() -> None:
         await asyncio.sleep(HTTP_OPTIONS.drain_timeout_s)
         return len(listener.connections)
 
-    assert run_with_listener(make_router(words="x" * 4_000_000), client) == 0
+    assert run_with_listener(make_router(waiting_for="x" * 4_000_000), client) == 0
 
 
 def test_connections_are_limited_and_idle_ones_are_evicted() -> None:
@@ -441,14 +443,14 @@ def test_random_bodies_cause_no_server_error(body: bytes) -> None:
 
 
 def test_node_without_a_quorum_is_ready_only_for_eventual_traffic() -> None:
-    router = {"service": "objects", "map_version": 0, "serving": True}
+    router = {"service": "objects", "group": 1, "shards": {}, "map_version": 0, "serving": True}
     router["frontend"] = {"eventual_objects": 0, "code_hash": 1}
-    isolated = status(groups=[group(leader=None, role="candidate")], routers=[router])
-    assert readyz_eventual(isolated)[0] and not readyz(isolated)[0]
+    isolated = {"groups": [group(leader=None, role="candidate")], "routers": [router]}
+    assert readyz_eventual(status(**isolated))[0] and not readyz(status(**isolated))[0]
     for change in (
         {"disk_full": True},
         {"state": "joining"},
         {"routers": [router | {"serving": False}]},
         {"routers": [router | {"frontend": {"code_hash": 1}}]},
     ):
-        assert not readyz_eventual(isolated | change)[0], change
+        assert not readyz_eventual(status(**isolated | change))[0], change

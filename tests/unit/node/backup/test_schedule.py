@@ -30,7 +30,7 @@ def test_deposed_leader_abandons_its_backup(tmp_path: Path) -> None:
         await asyncio.wait_for(released.wait(), 60)
         await schedule._wait_for_exit()
         state = schedule.describe()
-        assert state is not None and (state["last_success_s"], state["failures"]) == (0, 0)
+        assert state is not None and (state.last_success_s, state.failures) == (0, 0)
         task.cancel()
 
     asyncio.run(scenario())

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorate.node.monitoring.diagnostics import Diagnostics
+from quorate.node.monitoring.diagnostics import DiagnosticsReporter
 
 
 @pytest.mark.parametrize("sync_s", [0.001, 0.02, 0.1])
@@ -16,7 +16,7 @@ def test_flood_of_requests_leaves_the_disk_to_the_wal(sync_s: float) -> None:
     environment = Mock(wall_ms=lambda: 0, clock=lambda: idle_s + sum(syncs))
     environment.disk.free_bytes = lambda: 0
     environment.disk.open.return_value.sync = lambda: syncs.append(sync_s)
-    diagnostics = Diagnostics(environment, {}, lambda: None)
+    diagnostics = DiagnosticsReporter(environment, {}, list)
 
     async def flood() -> None:
         nonlocal idle_s

@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 from itertools import pairwise
-from typing import Any
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -16,6 +15,7 @@ from prometheus_client.registry import REGISTRY
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import Leadership, Role
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
@@ -31,9 +31,7 @@ def make_metrics() -> NodeMetrics:
 class MetricsPage:
     """Renders the metrics page and parses it with the Prometheus client library."""
 
-    def __init__(
-        self, status_: dict[str, Any] | None = None, metrics: NodeMetrics | None = None, process: bool = False
-    ):
+    def __init__(self, status_: NodeStatus | None = None, metrics: NodeMetrics | None = None, process: bool = False):
         memory = MemoryBudget()
         memory.child("etcd").for_use(READS).charge(5)
         exporter = PrometheusExporter(

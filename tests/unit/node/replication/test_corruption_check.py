@@ -33,7 +33,7 @@ class CorruptibleCluster(ZooKeeperCluster):
         self.run(self._write("/other"))
 
     def divergent_voters(self, node: int) -> list[int]:
-        return self.nodes[node].status()["groups"][0]["divergent_voters"]  # type: ignore[no-any-return]
+        return list(self.nodes[node].status().groups[0].divergent_voters)
 
 
 @pytest.mark.parametrize("is_leader", [True, False])

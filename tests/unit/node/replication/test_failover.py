@@ -127,10 +127,10 @@ def test_lagging_node_catches_up_from_a_snapshot(cluster: ZooKeeperCluster) -> N
 
     cluster.run(write_many())
     leader = cluster.wait_for_leader()
-    assert cluster.nodes[leader].status()["groups"][0]["snapshot_index"] > 1
-    leader_status = cluster.nodes[leader].status()["groups"][0]
+    assert cluster.nodes[leader].status().groups[0].snapshot_index > 1
+    leader_status = cluster.nodes[leader].status().groups[0]
     cluster.start_and_wait(lagging)
-    cluster.wait_for(lambda: cluster.applied_index(lagging) >= leader_status["applied_index"] or None, timeout_s=60)
+    cluster.wait_for(lambda: cluster.applied_index(lagging) >= leader_status.applied_index or None, timeout_s=60)
     assert len(cluster.store_digests()) == 1
 
 

@@ -51,7 +51,7 @@ def test_two_of_five_nodes_commit_and_four_elect() -> None:
     cluster.wait_for(lambda: len({cluster.applied_index(node) for node in cluster.initial_members}) == 1 or None)
     assert all(cluster.stores[node].tree.get(b"/two") is not None for node in cluster.initial_members)
     assert len(cluster.store_digests()) == 1
-    assert {group["protocol"] for node in cluster.nodes.values() for group in node.status()["groups"]} == {"paxos:4+2"}
+    assert {group.protocol for node in cluster.nodes.values() for group in node.status().groups} == {"paxos:4+2"}
     cluster.close()
 
 
@@ -110,8 +110,8 @@ def test_membership_cannot_change_with_fixed_quorum_sizes() -> None:
     cluster.start_and_wait(follower)
     cluster.pass_time(5.0)
     status = cluster.nodes[follower].status()
-    assert status["state"] == "joining"
-    assert "has a different data directory: this cluster has fixed quorum sizes" in status["waiting_for"]
+    assert status.state == "joining"
+    assert "has a different data directory: this cluster has fixed quorum sizes" in status.waiting_for
     write(cluster, "/on")
     assert not cluster.nodes[leader].members.pending_groups()
     cluster.close()

@@ -139,9 +139,9 @@ def test_failed_snapshot_leaves_no_partial_file(monkeypatch: pytest.MonkeyPatch)
         patch.setattr(SnapshotWriter, "__init__", raise_os_error)
         cluster.run(_call(node.snapshotter.request_all))
         cluster.pass_time(1)
-    assert node.status()["groups"][0]["snapshot_index"] == 0
+    assert node.status().groups[0].snapshot_index == 0
     cluster.run(_call(node.snapshotter.request_all))
-    cluster.wait_for(lambda: node.status()["groups"][0]["snapshot_index"] or None)
+    cluster.wait_for(lambda: node.status().groups[0].snapshot_index or None)
     assert not node.failed.done()
     assert [name for name in disk.list("snapshots") if name.endswith(".partial")] == []
     cluster.close()
@@ -261,7 +261,7 @@ def test_node_acknowledges_no_unpersisted_entries_after_an_internal_error(monkey
     write_many(cluster, leader, 5)
     (node, error) = exits.pop()
     assert (node, type(error)) == (follower, AssertionError) and not exits
-    match_index = cluster.nodes[leader].status()["groups"][0]["match_indexes"][str(follower)]
+    match_index = cluster.nodes[leader].status().groups[0].match_indexes[str(follower)]
     disk = cluster.disks[follower]
     _, recovery = WriteAheadLog.open(disk, segment_bytes=1 << 16)
     indexes = [entry.index for entry in recovery.groups[1].entries]

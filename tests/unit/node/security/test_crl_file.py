@@ -85,7 +85,7 @@ def test_unusable_list_is_refused_and_the_previous_one_stays(directory: Path, pr
         path.unlink()
     context = security.tls["etcd"].credentials.context
     [error] = security.reload()
-    assert problem in error and security.crl_status()["etcd"]["error"] == error
+    assert problem in error and security.crl_status()["etcd"].error == error
     assert is_revoked(security, directory / "client-ann.pem")
     assert security.tls["etcd"].credentials.context is not context, "the certificates must still be reloaded"
     with pytest.raises(OSError, match=f"tls.crl: .*{problem}"):
@@ -219,8 +219,8 @@ def test_list_of_a_ca_is_needed_until_the_ca_is_removed(directory: Path) -> None
     [error] = security.reload(force=False)
     assert "has no list of" in error and is_revoked(security, directory / "client-ann.pem")
     shutil.copy(new / "ca.pem", directory)
-    assert load(directory, disk=disk).crl_status()["etcd"]["revoked"] == 0, "a node that restarts at this point"
-    assert not security.reload(force=False) and security.crl_status()["etcd"]["revoked"] == 0
+    assert load(directory, disk=disk).crl_status()["etcd"].revoked == 0, "a node that restarts at this point"
+    assert not security.reload(force=False) and security.crl_status()["etcd"].revoked == 0
 
 
 def test_list_is_read_again_after_its_permissions_change(directory: Path, caplog: pytest.LogCaptureFixture) -> None:

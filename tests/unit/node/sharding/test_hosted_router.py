@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -11,9 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from quorate.cli.common.admin_client import NodeStatus, StatusResponse
+from quorate.cli.common.admin_client import StatusResponse
 from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
 from quorate.cli.ops.status import format_status
+from quorate.net.wire.admin import NodeStatus
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
@@ -78,7 +78,7 @@ def test_router_runs_without_a_replica_until_the_service_is_disabled() -> None:
     move = host.shard_map().next_move()
     assert move is not None and cluster.simulation.run(cluster.machine(4), host.finish_slot_move(move))
     assert host.shard_map().version == move.version
-    assert [group["name"] for group in cluster.call(3, cluster.nodes[3].status)["groups"]][1:3] == [
+    assert [group.name for group in cluster.call(3, cluster.nodes[3].status).groups][1:3] == [
         "journal/1",
         "journal/2",
     ]
@@ -165,7 +165,7 @@ def test_node_that_cannot_serve_still_replicates_its_shards() -> None:
     for node in (3, 4):
         cluster.kill(node)
         cluster.start_and_wait(node)
-        assert cluster.call(node, cluster.nodes[node].status)["service_problems"] == {"journal": "no certificate"}
+        assert cluster.call(node, cluster.nodes[node].status).service_problems == {"journal": "no certificate"}
         assert not cluster.nodes[node].routers()
     cluster.append(cluster.shard_groups[1], b"x")
     cluster.wait_for_data(cluster.shard_groups[1], [3], b"1x")
@@ -203,7 +203,7 @@ def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
     cluster.call(1, cluster.replica(1, stuck).submit, [uncommitted], [None])
     for number in range(100):
         cluster.append(busy, b"%4000d" % number)
-    wal_bytes = cluster.call(1, cluster.nodes[1].status)["wal_bytes"]
+    wal_bytes = cluster.call(1, cluster.nodes[1].status).wal_bytes
     assert wal_bytes <= 3 * cluster.settings.storage.snapshot_threshold_bytes
 
     cluster.kill(1)
@@ -219,8 +219,8 @@ def test_status_and_metrics_summarize_shards_and_name_those_without_a_leader() -
         cluster.run(asyncio.sleep(2))
         documents = {node: cluster.call(node, cluster.nodes[node].status) for node in cluster.nodes}
         responses = {
-            node: StatusResponse(msgspec.json.decode(json.dumps(raw), type=NodeStatus), raw)
-            for node, raw in documents.items()
+            node: StatusResponse(msgspec.json.decode(msgspec.json.encode(status), type=NodeStatus), {})
+            for node, status in documents.items()
         }
         return ClusterView(tuple(NodeQueryResult(node, None, response) for node, response in responses.items()))
 

@@ -79,7 +79,7 @@ class LocalLogCluster(Cluster):
         for number in range(16):
             self.append(self.first_group, bytes(threshold_bytes // 4) + b"%d" % number)
             self.pass_time(0.2)
-        assert self.call(self.nodes[0].status)["wal_bytes"] <= 3 * threshold_bytes
+        assert self.call(self.nodes[0].status).wal_bytes <= 3 * threshold_bytes
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import pytest
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import Leadership, NodeId, Role
+from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import Frontend, FrontendConfig, Group, RejectReason
 from quorate.services.membership.commands import Add, FormCluster, Member, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError, Waiter
@@ -18,6 +19,7 @@ from quorate.services.membership.store import ClusterStore, MembershipResult
 from tests.support.event_loops import LoopFactory, on_every_loop, run
 from tests.support.fake_groups import FakeGroupBase
 from tests.support.membership_store import MembershipHarness, address, voter
+from tests.support.node.status_documents import group_status
 
 FORM = FormCluster("c" * 32, [voter(1), voter(2)], [0, 1])
 
@@ -60,8 +62,8 @@ class SingleNodeGroup(FakeGroupBase):
     def wall_ms(self) -> int:
         return 0
 
-    def describe(self) -> dict[str, Any]:
-        return {}
+    def describe(self) -> GroupStatus:
+        return group_status()
 
 
 @on_every_loop

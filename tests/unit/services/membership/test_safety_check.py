@@ -4,15 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.net.wire.admin import QuorumSummary
 from quorate.services.membership.commands import Add, Promote, Remove, Swap
-from quorate.services.membership.safety_check import (
-    MAX_LAG_ENTRIES,
-    Change,
-    ChangeAssessment,
-    QuorumSummary,
-    Transfer,
-    assess_change,
-)
+from quorate.services.membership.safety_check import MAX_LAG_ENTRIES, Change, ChangeAssessment, Transfer, assess_change
 from tests.support.membership_store import MembershipHarness, address
 
 

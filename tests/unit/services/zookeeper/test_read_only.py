@@ -283,7 +283,7 @@ def test_node_that_restarts_alone_does_not_serve_uncommitted_entries(protocol: s
     cluster.start(leader)
     cluster.pass_time(5)
     status = cluster.nodes[leader].groups()[0].describe()
-    assert 0 < status["applied_index"] < status["last_index"]
+    assert 0 < status.applied_index < status.last_index
     assert cluster.stores[leader].tree.get(b"/lost") is None
     for peer in {0, 1, 2} - {leader}:
         cluster.heal(leader, peer)

@@ -329,7 +329,7 @@ class SimulatedCluster:
         described: dict[int, tuple[str, int | None, int, int]] = {}
         for node, running in self.nodes.items():
             if (group := self.group(node, group_id)) is None:
-                described[node] = running.status()["state"], None, 0, 0
+                described[node] = running.status().state, None, 0, 0
             else:
                 leadership = group.leadership
                 described[node] = leadership.role.value, leadership.leader, leadership.term, group.applied_index

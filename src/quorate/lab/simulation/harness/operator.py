@@ -163,7 +163,7 @@ class SimulatedOperator:
         running = self._cluster.nodes.get(node)
         if running is None or node in self._cluster.starting:
             return ""
-        state: str = running.status()["state"]
+        state: str = running.status().state
         return state
 
     # --- data loss -------------------------------------------------------------------------------------
@@ -351,7 +351,7 @@ class SimulatedOperator:
 
     def _waiting_reason(self, node: int) -> str:
         running = self._cluster.nodes.get(node)
-        return str(running.status()["waiting_for"]) if running is not None else "it is down"
+        return str(running.status().waiting_for) if running is not None else "it is down"
 
 
 def _restrict(target: Configuration, nodes: Collection[int]) -> Configuration:

@@ -110,7 +110,7 @@ async def get_health(request: Request) -> Response:
     """Report the servers' health as this node sees it. Quorate does not track the time of contacts or changes."""
     members = await _read_servers(request)
     group, lags = request.backend.group, _cluster(request.backend).lags()
-    applied_index = group.describe()["applied_index"]
+    applied_index = group.describe().applied_index
     servers = [
         fields
         | {

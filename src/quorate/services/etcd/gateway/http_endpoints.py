@@ -115,7 +115,7 @@ class HttpEndpoints:
         return "alarm activated: CORRUPT" if is_corrupt else _OK
 
     async def _check_non_learner(self, request: Request) -> str:
-        return "not supported for learner" if self._group.node_id in self._group.describe()["learners"] else _OK
+        return "not supported for learner" if self._group.node_id in self._group.describe().learners else _OK
 
 
 def _make_probe_handler(checks: Mapping[str, HealthCheck]) -> EndpointHandler:

@@ -77,7 +77,7 @@ class EtcdMetrics:
         gauges = {
             "server_has_leader": ("Whether a leader is known.", leadership.leader is not None),
             "server_is_leader": ("Whether this member is the leader.", leadership.role is Role.LEADER),
-            "server_is_learner": ("Whether this member is a learner.", self._group.node_id in status["learners"]),
+            "server_is_learner": ("Whether this member is a learner.", self._group.node_id in status.learners),
             "server_proposals_pending": ("Number of writes waiting for a response.", self._write_queue.pending_count()),
             "server_quota_backend_bytes": ("Storage quota in bytes.", self._quota_bytes),
             "mvcc_db_total_size_in_bytes": (
@@ -96,8 +96,8 @@ class EtcdMetrics:
             yield GaugeMetricFamily(f"etcd_{name}", help_text, float(value))
         counters = self.server.counters
         counts = {
-            "server_proposals_committed_total": ("Committed entries.", status["commit_index"]),
-            "server_proposals_applied_total": ("Applied entries.", status["applied_index"]),
+            "server_proposals_committed_total": ("Committed entries.", status.commit_index),
+            "server_proposals_applied_total": ("Applied entries.", status.applied_index),
             "server_proposals_failed_total": (
                 "Number of writes that failed or whose outcome is unknown.",
                 self._write_queue.failed_count,

@@ -115,10 +115,10 @@ class MaintenanceServer:
             dbSize=size_bytes,
             dbSizeInUse=size_bytes,
             leader=0 if leader is None else self._members.member_id(leader),
-            raftIndex=group_status["commit_index"],
-            raftAppliedIndex=group_status["applied_index"],
+            raftIndex=group_status.commit_index,
+            raftAppliedIndex=group_status.applied_index,
             raftTerm=self._header.term,
-            isLearner=self._group.node_id in group_status["learners"],
+            isLearner=self._group.node_id in group_status.learners,
             errors=errors,
             storageVersion=STORAGE_VERSION,
             dbSizeQuota=self._store.quota_bytes,
@@ -148,7 +148,7 @@ class MaintenanceServer:
         active = set(self._store.alarms)
         if self._store.is_out_of_space(self._max_request_bytes):
             active.add((self._header.member_id, pb.NOSPACE))
-        active |= {(self._members.member_id(node), pb.CORRUPT) for node in self._group.describe()["divergent_voters"]}
+        active |= {(self._members.member_id(node), pb.CORRUPT) for node in self._group.describe().divergent_voters}
         return [
             pb.AlarmMember(memberID=member, alarm=pb.AlarmType.Name(alarm_type))
             for member, alarm_type in sorted(active)
@@ -212,7 +212,7 @@ class MaintenanceServer:
     async def _snapshot(self, call: AsyncCall, request: pb.SnapshotRequest) -> None:
         """Stream the store as a bbolt file, followed by the SHA-256 with which etcd's tools verify it."""
         with self._export() as export:
-            index = self._group.describe()["applied_index"]
+            index = self._group.describe().applied_index
             writer = DatabaseWriter(await self._run_steps(build_buckets(export, index, self._header.term)))
             await self._run_steps(writer.measure())
             await self._send_database(call, writer)

@@ -21,11 +21,12 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from quorate._version import __version__
 from quorate.common.runtime.steps import TURN_WORK
 from quorate.net.listener import BACKLOG
+from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.read_only import ReadOnlyMode
@@ -138,13 +139,13 @@ def _format_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> Iterator[str]
 # --- server status ----------------------------------------------------------------------------------------
 
 
-def _mode(server: ServerView, status: Mapping[str, Any]) -> str:
+def _mode(server: ServerView, status: GroupStatus) -> str:
     """Return ZooKeeper's name for the role of this node. `status` is the result of `Group.describe`."""
     if server.read_only.is_active:
         return "read-only"
     if server.group.leadership.leader == server.group.node_id:
-        return "standalone" if len(status["voters"]) == 1 and not status["learners"] else "leader"
-    return "follower" if server.group.node_id in status["voters"] else "observer"
+        return "standalone" if len(status.voters) == 1 and not status.learners else "leader"
+    return "follower" if server.group.node_id in status.voters else "observer"
 
 
 def _isro(server: ServerView) -> Iterator[str]:
@@ -204,10 +205,10 @@ def _mntr(server: ServerView) -> Iterator[str]:
         "max_file_descriptor_count": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
     }
     if mode in ("leader", "follower", "observer"):
-        metrics["quorum_size"] = len(status["voters"])
+        metrics["quorum_size"] = len(status.voters)
     if mode == "leader":
-        metrics["synced_followers"] = len({*status["caught_up"]} & {*status["voters"]})
-        metrics["synced_observers"] = len({*status["caught_up"]} & {*status["learners"]})
+        metrics["synced_followers"] = len({*status.caught_up} & {*status.voters})
+        metrics["synced_observers"] = len({*status.caught_up} & {*status.learners})
     return (f"zk_{name}\t{value}\n" for name, value in metrics.items())
 
 
@@ -220,7 +221,7 @@ def _envi(server: ServerView) -> Iterator[str]:
 
 
 def _dirs(server: ServerView) -> Iterator[str]:
-    yield f"datadir_size: {server.group.describe()['snapshot_bytes']}\n"
+    yield f"datadir_size: {server.group.describe().snapshot_bytes}\n"
     yield f"logdir_size: {server.config.wal_size_bytes()}\n"
 
 
@@ -232,7 +233,7 @@ def _conf(server: ServerView) -> Iterator[str]:
         "clientPort": config.port,
         "secureClientPort": -1 if config.credentials is None else config.port,
         "dataDir": config.data_dir,
-        "dataDirSize": status["snapshot_bytes"],
+        "dataDirSize": status.snapshot_bytes,
         "dataLogDir": config.data_dir,
         "dataLogSize": config.wal_size_bytes(),
         "tickTime": config.heartbeat_interval_ms,
@@ -244,7 +245,7 @@ def _conf(server: ServerView) -> Iterator[str]:
         "syncLimit": math.ceil(config.election_timeout_ms / config.heartbeat_interval_ms),
         "electionPort": peer_port,
         "quorumPort": peer_port,
-        "peerType": int(node in status["learners"]),
+        "peerType": int(node in status.learners),
         "clientPortAddress": config.host,
         "adminEndpoint": config.admin_address,
         "jute.maxbuffer": config.limits.max_request_bytes,

@@ -1,0 +1,397 @@
+"""The JSON responses of the admin API, which a node encodes and the CLI decodes (see docs/reference/admin-api.md).
+
+`NodeStatus` is the status document, from which the health checks, the metrics and the web console are derived too.
+Scripts and the console depend on the field names. Give a new field a default, so that the CLI can still read the
+previous release during a rolling upgrade. This module imports no other part of Quorate, so that the CLI starts quickly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+
+class MemberStatus(msgspec.Struct, frozen=True):
+    """One cluster member's addresses, connectivity and voting status.
+
+    `admin` is empty until the two nodes have connected.
+    """
+
+    node: int
+    peer: str
+    admin: str | None = None
+    connected: bool = False
+    voter: bool = True
+    resyncing: bool = False
+    """Whether the member lost its data directory. It votes again once it has caught up."""
+    leaving: bool = False
+    """Whether the member was removed, but some group has not applied the removal yet."""
+    incarnation: str | None = None
+    """Identifies the member's data directory. Empty if the member has never joined."""
+    replaces: int | None = None
+    """The member that this one will replace as a voter. The other member leaves in the same step."""
+
+
+class MembershipStatus(msgspec.Struct, frozen=True):
+    """The cluster's membership version and the consensus groups that have not adopted it."""
+
+    version: int = 0
+    pending_groups: Mapping[str, int] = {}
+    """Maps each group that has not reached `version` to its current version."""
+    cluster_id: str | None = None
+
+
+class DirectoryStatus(msgspec.Struct, frozen=True):
+    """The group IDs in the group directory that a node has applied. The defaults stand for having no directory."""
+
+    groups: tuple[int, ...] = ()
+    next_group: int = 0
+
+    def is_dropped(self, group: int) -> bool:
+        return group < self.next_group and group not in self.groups
+
+
+class MemberList(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's members and membership version in the response to `GET /members`."""
+
+    cluster: str
+    cluster_id: str | None = None
+    version: int
+    pending_groups: Mapping[str, int]
+    members: tuple[MemberStatus, ...]
+
+    def member(self, node: int) -> MemberStatus | None:
+        return next((member for member in self.members if member.node == node), None)
+
+
+class ServiceMemberStatus(msgspec.Struct, frozen=True):
+    """The state of one service on one member in the response to `GET /services`."""
+
+    node: int
+    state: str
+    """One of "starting", "serving", "failed", "stopping" and "stopped", or "unknown" without a response."""
+    address: str | None = None
+    problem: str | None = None
+
+
+class ServiceStatus(msgspec.Struct, frozen=True):
+    """One service of the cluster in the response to `GET /services`."""
+
+    name: str
+    enabled: bool
+    group: int | None
+    protocol: str | None
+    members: tuple[ServiceMemberStatus, ...]
+
+    def problems(self) -> list[str]:
+        """Return a message for each member that cannot serve the service."""
+        return [f"node {m.node} cannot serve {self.name}: {m.problem}" for m in self.members if m.state == "failed"]
+
+
+class ServiceList(msgspec.Struct, frozen=True):
+    """The response to `GET /services`."""
+
+    services: tuple[ServiceStatus, ...]
+
+
+class ShardStatus(msgspec.Struct, frozen=True):
+    """One shard in the admin API's `GET /shards`."""
+
+    shard: int
+    group: int
+    slot_count: int
+    slots: tuple[tuple[int, int], ...]
+    """The first and last slot of each range."""
+    replicas: tuple[int, ...]
+    """The nodes that hold a replica once the pending change has finished."""
+    adding: tuple[int, ...]
+    """Those of `replicas` that are still catching up."""
+    removing: tuple[int, ...]
+    """The nodes that keep their replica only until the pending change has finished."""
+    is_pinned: bool
+    """Whether an operator has moved the shard since the last rebalance."""
+    leader: int | None = None
+    stats: Mapping[str, int] = {}
+    """The leader's counters, such as `objects`, `size_bytes` and `calls`. Empty if no leader responded."""
+    needs_repair: bool = False
+    """Whether a replica is about to be added, removed or moved to follow the placement rules."""
+
+
+class ShardNodeStatus(msgspec.Struct, frozen=True):
+    """One member in the admin API's `GET /shards`."""
+
+    node: int
+    host: str
+    zone: str
+    replica_count: int
+    """Includes incoming and outgoing replicas, so a drain has finished when this is 0."""
+    is_draining: bool
+    is_balanced: bool
+    """False while the node may still receive replicas as its share."""
+    is_reachable: bool = False
+    obstacle: str | None = None
+    """Why the node cannot take a new replica, such as "is not a voter yet"."""
+    is_handing_off: bool = False
+    """Whether the node still holds eventually consistent objects for slots that it no longer replicates."""
+
+
+class ReshardStatus(msgspec.Struct, frozen=True):
+    """The number of shards that a running reshard leads to, and how many slots it has moved."""
+
+    shard_count: int
+    moved_slots: int
+    total_slots: int
+
+
+class ShardList(msgspec.Struct, frozen=True):
+    """The shards and their placement in the response to `GET /shards`."""
+
+    map_version: int
+    """This is 0 if the service has never been resharded."""
+    shards: tuple[ShardStatus, ...]
+    nodes: tuple[ShardNodeStatus, ...]
+    reshard: ReshardStatus | None
+    replica_count: int
+    """The number of replicas that each shard should have."""
+    leader_zone: str
+    has_eventual_objects: bool = False
+
+    def final_shard_count(self) -> int:
+        """Return the number of shards once the reshard in progress, if any, has finished."""
+        return len(self.shards) if self.reshard is None else self.reshard.shard_count
+
+
+class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """One node's role, term and log progress in one consensus group."""
+
+    group: int
+    service: str
+    shard: int | None = None
+    name: str
+    """The service's name, or for example `objects/3` for one of its shards."""
+    protocol: str = "raft"
+    role: str
+    leader: int | None
+    term: int
+    term_label: str = ""
+    """The term in the protocol's own terminology, such as `epoch 7`."""
+    ready: bool
+    serving: bool = True
+    """Whether the node is serving clients."""
+    asleep: bool = False
+    """Whether the group is idle and sends no heartbeats of its own."""
+    protocol_state: Mapping[str, int | str] = {}
+    voters: tuple[int, ...] = ()
+    learners: tuple[int, ...] = ()
+    old_voters: tuple[int, ...] = ()
+    """The outgoing voters during joint consensus, when decisions need a majority of both sets. Otherwise empty."""
+    membership_version: int = 0
+    """The version of the committed configuration, or -1 during a reconfiguration."""
+    commit_index: int
+    applied_index: int
+    last_index: int = 0
+    match_indexes: Mapping[str, int] = {}
+    """On a leader, the last index that each peer has persisted."""
+    caught_up: tuple[int, ...] = ()
+    """On a leader, the responsive peers that have stored all entries that were committed at the last heartbeat."""
+    snapshot_index: int = 0
+    snapshot_bytes: int = 0
+    queued_write_cost: int = 0
+    in_flight_write_cost: int = 0
+    corruption_checks: int = 0
+    divergent_voters: tuple[int, ...] = ()
+    """Voters whose data differs from that of the majority. In a tie, all voters are listed."""
+    store: Mapping[str, Any] = {}
+    """Statistics about the service's replicated state."""
+    frontend: Mapping[str, Any] = {}
+    """Statistics about the service's clients on this node."""
+
+    def term_name_and_value(self) -> tuple[str, str]:
+        """Return the protocol's name for a term and the current value, such as `("term", "7")`."""
+        name, _, value = (self.term_label or f"term {self.term}").partition(" ")
+        return name, value
+
+
+class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """One node's router of a service that can be sharded."""
+
+    service: str
+    group: int
+    """The group of the first shard."""
+    serving: bool
+    map_version: int
+    """This is 0 if the service has never been resharded."""
+    shards: Mapping[str, int]
+    """The group of each shard, by shard ID."""
+    remaining_slots: int = 0
+    """The number of slots that a reshard has yet to move."""
+    frontend: Mapping[str, Any]
+
+
+class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """One node's view of the scheduled backups."""
+
+    destination: str
+    interval_s: int
+    last_success_s: int
+    """The Unix time of the newest backup that the node has seen, or 0."""
+    failures: int = 0
+    problem: str | None = None
+
+    def is_overdue(self, now_s: float) -> bool:
+        """Return whether no backup has succeeded for two intervals, as the alert `QuorateBackupOverdue` does."""
+        return not self.last_success_s or now_s - self.last_success_s > 2 * self.interval_s
+
+
+class CrlStatus(msgspec.Struct, frozen=True):
+    """The certificate revocation list that a listener enforces."""
+
+    digest: str
+    """Equal for two lists that revoke the same certificates."""
+    revoked: int
+    next_update_s: float | None = None
+    error: str = ""
+    """Why the node has refused the file's current content, if it has."""
+
+
+class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The status document of one node, which is the response to `GET /status`.
+
+    `role`, `leader` and `term` describe the first group.
+    """
+
+    version: str = "?"
+    cluster: str
+    cluster_id: str | None = None
+    state: str = "member"
+    """One of "forming", "joining" and "member"."""
+    waiting_for: str | None = None
+    node: int
+    incarnation: str = ""
+    protocol: str
+    format: int = 0
+    """The format that the node writes."""
+    readable_formats: tuple[int, ...] = ()
+    """The oldest and the newest format that the node's release reads."""
+    membership: MembershipStatus = MembershipStatus()
+    failure: str | None = None
+    """The error that has halted the node."""
+    stopping: bool = False
+    """The node is shutting down gracefully, during which it still responds and votes."""
+    pid: int = 0
+    uptime_s: float = 0.0
+    role: str
+    leader: int | None
+    term: int
+    ready: bool
+    protocol_state: Mapping[str, int | str] = {}
+    members: tuple[MemberStatus, ...]
+    groups: tuple[GroupStatus, ...]
+    """The service groups, followed by the cluster group. Empty while the node is forming or joining."""
+    routers: tuple[RouterStatus, ...] = ()
+    service_problems: Mapping[str, str] = {}
+    """The reason for each enabled service that the node cannot serve."""
+    wal_bytes: int = 0
+    wal_segments: int = 0
+    disk_full: bool = False
+    wal_fsync_ms: float = 0.0
+    wal_fsync_in_thread: bool = False
+    directory: DirectoryStatus = DirectoryStatus()
+    backup: BackupStatus | None = None
+    settings: Mapping[str, Any] | None = None
+    """The node's configuration, in the shape of the TOML file. It holds paths of secrets, never secrets."""
+    protections: Mapping[str, tuple[str, ...]] = {}
+    """Maps each listener to the mechanisms that restrict access to it."""
+    trusted_cas: Mapping[str, tuple[str, ...]] = {}
+    """Maps each listener to the SHA-256 fingerprints of the CAs that it trusts."""
+    crls: Mapping[str, CrlStatus] = {}
+    """Maps each listener that has `tls.crl` to the revocation list in force."""
+    certificate_expiry_s: Mapping[str, float] = {}
+    """Maps each listener to the expiry time of its certificate, in Unix time."""
+    event_loop_max_stall_ms: float = 0.0
+    endpoints: Mapping[str, str] = {}
+
+    def services(self) -> list[str]:
+        """Return the names of the groups' services and of those that the node only routes."""
+        return [*dict.fromkeys(part.service for parts in (self.groups, self.routers) for part in parts)]
+
+    def eventual_stats(self) -> Mapping[str, int] | None:
+        """Return the router's statistics if the node has eventually consistent classes or data, otherwise None."""
+        return next((router.frontend for router in self.routers if "eventual_objects" in router.frontend), None)
+
+    def code_hash(self) -> int | None:
+        """Return the hash of the node's object classes, 0 if they are not loaded, or None if it serves no objects."""
+        frontends = [router.frontend for router in self.routers] + [group.frontend for group in self.groups]
+        return next((frontend["code_hash"] for frontend in frontends if "code_hash" in frontend), None)
+
+
+class ConsoleStatus(NodeStatus, frozen=True, kw_only=True):
+    """The status document with the latency and CPU statistics that only the web console shows."""
+
+    at_ms: int
+    """The node's Unix time."""
+    syncs: int
+    sync_s: float
+    """The number and the total duration of the WAL's fsyncs."""
+    writes_ms: tuple[float, float] | None
+    """The median and the 99th percentile of the write latencies since the last report, or None without writes."""
+    cpu_s: float
+
+
+class Diagnostics(msgspec.Struct, frozen=True):
+    """The admin API's response to `GET /diagnostics`. See `quorate.node.monitoring.diagnostics`."""
+
+    received_ms: int
+    responded_ms: int
+    """The node's Unix time when it received the request and when it responded."""
+    live_peers: tuple[int, ...]
+    """The peers whose heartbeats reach the node."""
+    ca_expiries_s: Mapping[str, tuple[float, ...]]
+    intermediate_expiries_s: Mapping[str, tuple[float, ...]]
+    """Map each listener to the expiry times of the CAs that it trusts, and of those in its certificate chain."""
+    free_bytes: int | None = None
+    fsync_ms: float | None = None
+    disk_error: str | None = None
+    """Why `fsync_ms`, and possibly `free_bytes`, could not be measured."""
+
+
+class QuorumSummary(msgspec.Struct, frozen=True):
+    """The voters, quorum size and fault tolerance of the cluster, before or after a change. All lists are sorted."""
+
+    voters: list[int]
+    learners: list[int]
+    quorum: int
+    """The number of voters that must agree."""
+    tolerated: int
+    """The number of voter failures that the cluster tolerates, starting with all voters reachable."""
+    unreachable: list[int]
+    """The voters that are currently unreachable."""
+    spare: int
+    """The number of additional voters that may fail now. A negative value is the number of voters missing for a
+    quorum.
+    """
+
+
+class ChangeResponse(msgspec.Struct, frozen=True):
+    """The admin API's response to a requested change: what the node did or, in a dry run, would do."""
+
+    done: bool = False
+    changed: bool = False
+    """Whether the request is known to have changed anything. False if the cluster was already in that state."""
+    version: int = 0
+    """For `/members` and `/transfer`, the membership version after the request."""
+    lines: tuple[str, ...] = ()
+    problem: str | None = None
+    """The reason why the change is impossible."""
+    danger: str | None = None
+    """The risk that the change carries. A dangerous change is made only if it is forced."""
+    before: QuorumSummary | None = None
+    after: QuorumSummary | None = None
+    """For `/members` and `/transfer`, the quorum without and with the change."""
+    replicas_to_drain: int = 0
+    """If positive, the removal must be repeated once this many replicas have moved off the node."""
+    leader: int | None = None
+    """The group's leader, if the request must be sent there instead."""
+    leader_admin: str | None = None

@@ -1,0 +1,160 @@
+"""Builds a node's status document from the state of its components."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any, Protocol
+
+from msgspec.structs import asdict, replace
+
+from quorate._version import __version__
+from quorate.common.runtime import format_version
+from quorate.net.wire.admin import (
+    ConsoleStatus,
+    DirectoryStatus,
+    GroupStatus,
+    MembershipStatus,
+    NodeStatus,
+    RouterStatus,
+)
+from quorate.node.backup.schedule import BackupSchedule
+from quorate.node.config.address import Address
+from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
+from quorate.node.data_dir import DataDirectory
+from quorate.node.group_manager import GroupManager
+from quorate.node.host.environment import NodeEnvironment
+from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.monitor import NodeMonitor
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.security.context import SecurityContext
+from quorate.services.membership.store import ClusterStore
+from quorate.services.registry import SERVICES
+from quorate.storage.wal.sync_policy import SyncPolicy
+
+
+class ReportedNode(Protocol):
+    """The parts of a node that its `StatusReporter` reads."""
+
+    config: NodeConfig
+    members: ClusterStore
+    peer_status: PeerTracker
+    failed: asyncio.Future[BaseException]
+    is_stopping: bool
+
+    def groups(self) -> list[ReplicatedGroup]: ...
+
+
+class StatusReporter:
+    """Builds the status document for the admin API, the metrics and the web console."""
+
+    def __init__(
+        self,
+        node: ReportedNode,
+        environment: NodeEnvironment,
+        data_dir: DataDirectory,
+        sync_policy: SyncPolicy,
+        admission: PeerAdmission,
+        group_manager: GroupManager,
+        backup_schedule: BackupSchedule,
+        security: SecurityContext,
+        monitor: NodeMonitor,
+        started_s: float,
+    ) -> None:
+        """`started_s` is the event loop's time when the node was created."""
+        self._node = node
+        self._environment = environment
+        self._data_dir = data_dir
+        self._sync_policy = sync_policy
+        self._admission = admission
+        self._group_manager = group_manager
+        self._backup_schedule = backup_schedule
+        self._security = security
+        self._monitor = monitor
+        self._started_s = started_s
+        self._loop = asyncio.get_running_loop()
+
+    @cached_property
+    def _settings(self) -> dict[str, Any]:
+        return redacted_settings(self._node.config)
+
+    def status(self) -> NodeStatus:
+        """Return the current status document."""
+        node, admission, manager = self._node, self._admission, self._group_manager
+        config, store, directory = node.config, node.members, node.members.directory
+        identity, wal, tls = self._data_dir.identity, self._data_dir.wal, self._security.tls
+        routers = tuple(router.describe() for router in manager.routers.values())
+        groups = tuple(_with_router_stats(group.describe(), routers) for group in node.groups())
+        pending_groups = {str(group): version for group, version in store.pending_groups().items()}
+        services = directory.filter_services(SERVICES) or config.services
+        protections = listener_protections(dataclasses.replace(config, services=services))
+        return NodeStatus(
+            version=__version__,
+            cluster=config.cluster,
+            cluster_id=identity.cluster_id,
+            state=admission.state.value,
+            waiting_for=admission.waiting_for(),
+            node=config.node,
+            incarnation=identity.incarnation,
+            protocol=identity.protocol,
+            format=identity.format,
+            readable_formats=(format_version.OLDEST, format_version.NEWEST),
+            membership=MembershipStatus(store.version, pending_groups, store.cluster_id),
+            failure=str(node.failed.result()) if node.failed.done() else None,
+            stopping=node.is_stopping,
+            pid=self._environment.process_id,
+            uptime_s=round(self._loop.time() - self._started_s, 3),
+            role=groups[0].role if groups else admission.state.value,
+            leader=groups[0].leader if groups else None,
+            term=groups[0].term if groups else 0,
+            ready=groups[0].ready if groups else False,
+            protocol_state=groups[0].protocol_state if groups else {},
+            members=admission.describe_members(node.peer_status.connected_nodes()),
+            groups=groups,
+            routers=routers,
+            service_problems=manager.problems(),
+            wal_bytes=wal.size_bytes(),
+            wal_segments=len(wal.segments()),
+            disk_full=wal.is_full,
+            wal_fsync_ms=round(self._sync_policy.estimate_ms, 3),
+            wal_fsync_in_thread=self._sync_policy.use_thread,
+            directory=DirectoryStatus(tuple(directory.groups), directory.next_group if directory.version else 0),
+            backup=self._backup_schedule.describe(),
+            settings=self._settings,
+            protections={listener: tuple(mechanisms) for listener, mechanisms in protections.items()},
+            trusted_cas={listener: tuple(files.trusted_cas) for listener, files in tls.items()},
+            crls=self._security.crl_status(),
+            certificate_expiry_s={listener: files.expiry_s for listener, files in tls.items()},
+            event_loop_max_stall_ms=round(self._monitor.loop_lag.max_stall_ms, 3),
+            endpoints={
+                "peer": str(config.listen.peer),
+                "admin": str(config.listen.admin),
+                **{hosted.service.name: str(Address(hosted.host, hosted.port)) for hosted in manager.served()},
+            },
+        )
+
+    def console_status(self) -> ConsoleStatus:
+        """Return the status for the web console. This consumes the write latencies that the groups have recorded."""
+        fsyncs = self._monitor.metrics.wal_fsync
+        latencies_ms = sorted(ms for group in self._node.groups() for ms in group.proposals.take_latencies_ms())
+        count = len(latencies_ms)
+        return ConsoleStatus(
+            **asdict(self.status()),
+            at_ms=self._environment.wall_ms(),
+            syncs=fsyncs.count,
+            sync_s=fsyncs.sum_s,
+            writes_ms=(latencies_ms[count // 2], latencies_ms[count * 99 // 100]) if count else None,
+            cpu_s=time.process_time() if self._environment.process_id else 0.0,
+        )
+
+
+def _with_router_stats(group: GroupStatus, routers: Sequence[RouterStatus]) -> GroupStatus:
+    """Add the router's statistics to the only group of an unsharded service, so that it reports all of them."""
+    for router in routers:
+        if router.group == group.group and not router.map_version:
+            return replace(group, frontend={**group.frontend, **router.frontend})
+    return group
