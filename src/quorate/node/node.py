@@ -3,9 +3,9 @@
 A node that does not belong to a cluster yet has no groups and only performs peer handshakes. It starts its groups once
 it has met the other initial members or an existing member has admitted it (see `membership.peer_admission`).
 
-A running node is driven by peer messages, client requests and a periodic tick. Consensus events go through the
-`Driver`, which persists, sends and applies their effects. An unexpected exception halts the driver and completes
-`Node.failed`, because a node in an unknown state must not acknowledge anything.
+A running node is driven by peer messages (see `dispatcher`), client requests and a periodic tick. Consensus events go
+through the `Driver`, which persists, sends and applies their effects. An unexpected exception halts the driver and
+completes `Node.failed`, because a node in an unknown state must not acknowledge anything.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Message,
     PeerDisconnected,
-    Receive,
     Role,
     SendSnapshot,
 )
@@ -53,6 +52,7 @@ from quorate.node.config.address import NO_ADDRESS
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
 from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
+from quorate.node.dispatcher import MessageDispatcher
 from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
@@ -66,26 +66,12 @@ from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import (
-    NODE_MESSAGES,
-    AppliedIndexes,
     BackupRequest,
     BackupResponse,
-    BalanceLeader,
-    BootstrapPeers,
-    DiskStatus,
-    NodeHeartbeat,
-    OpenedEnvelope,
     PayloadCodec,
-    ServiceMessage,
-    ServiceQuery,
     ServiceReport,
-    ShardReport,
-    Sleep,
-    StatusRequest,
-    StatusResponse,
     Stopping,
     TransferRequest,
-    WakeUp,
 )
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.quiescence import Quiescence
@@ -98,7 +84,6 @@ from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
 from quorate.node.status import StatusReporter
 from quorate.services.api import FrontendConfig, Group, Service
-from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.quarantine import has_quarantined_member
@@ -204,7 +189,6 @@ class Node:
         )
         self.snapshotter = self._build_snapshotter()
         self.backup_coordinator = BackupCoordinator(self.members, environment.random, self._send_for_backup)
-        self._backup_participant = BackupParticipant(self._groups, self.snapshotter, self.spawn, self._send_for_backup)
         self._backup_schedule = self._build_backup_schedule()
         self._backup_task: asyncio.Task[None] | None = None
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
@@ -221,6 +205,7 @@ class Node:
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self._placement = self._build_placement_controller()
+        self._dispatcher = self._build_dispatcher()
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))
 
@@ -357,6 +342,21 @@ class Node:
             self._security,
             self._monitor,
             self._started_s,
+        )
+
+    def _build_dispatcher(self) -> MessageDispatcher:
+        return MessageDispatcher(
+            self,
+            self._groups,
+            self._group_manager.routers,
+            self._driver,
+            self._wal,
+            self._disk_tracker,
+            self._quiescence,
+            self._admission,
+            self._service_operations,
+            self._placement,
+            BackupParticipant(self._groups, self.snapshotter, self.spawn, self._send_for_backup),
         )
 
     def _build_reconciler(self) -> MembershipReconciler:
@@ -641,10 +641,6 @@ class Node:
 
         self.spawn(transfer(), "leader-transfer")
 
-    async def _handle_transfer_request(self, group: ReplicatedGroup, target: int) -> None:
-        if target in group.replica.configuration().voters:
-            await self.leader_transfer.transfer(group, "request", "a transfer was requested", target)
-
     def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
         """Ask `leader` to transfer the group's leadership to `target`. Return False if `leader` is not connected."""
         sent = self._host.send(group.group_id, leader, TransferRequest(target))
@@ -665,71 +661,9 @@ class Node:
         incarnation = self._listener.incarnation_of(peer) or ""
         try:
             for group_id, message in items:
-                self._receive(peer, incarnation, group_id, message)
+                self._dispatcher.dispatch(peer, incarnation, group_id, message)
         except Exception as error:
             self._fail(error)
-
-    def _receive(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
-        """Route one peer message to its group's replica or to a node-level handler."""
-        if type(message) is ServiceMessage and (router := self._group_manager.routers.get(group_id)) is not None:
-            router.receive(peer, message.content)
-            return
-        group = self._groups.get(group_id)
-        if group is not None and (group.replica_set is not None or type(message) is OpenedEnvelope):
-            envelope = message if type(message) is OpenedEnvelope else OpenedEnvelope(0, 0, message)
-            if group.replica_set is None or not group.replica_set.is_current(
-                peer, envelope.sender_replica, self.config.node, envelope.recipient_replica
-            ):
-                return
-            incarnation, message = replica_identity(incarnation, envelope.sender_replica), envelope.message
-        if type(message) in NODE_MESSAGES:
-            self._handle_node_message(peer, incarnation, group, message)
-        elif group is None:
-            return  # Nodes create and drop a group at different times, and the protocols retry.
-        elif self._wal.is_full and not self._disk_tracker.has_space_for(message.payload_bytes()):
-            # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
-            # survive a full disk.
-            group.on_disk_full()
-        elif self.is_stopping and message.is_leadership_transfer():
-            return  # the leader knows that this node is stopping and picks another successor
-        else:
-            self._driver.step(group_id, Receive(peer, message, incarnation))
-
-    def _handle_node_message(
-        self, peer: int, incarnation: str, group: ReplicatedGroup | None, message: Message
-    ) -> None:
-        """Dispatch a peer message that is not part of a consensus protocol."""
-        if isinstance(message, NodeHeartbeat):
-            self._quiescence.on_heartbeat(peer)
-        elif isinstance(message, DiskStatus):
-            self._disk_tracker.on_disk_status(peer, message.full)
-        elif isinstance(message, BootstrapPeers):
-            self._admission.on_bootstrap_peers(peer, incarnation, message.incarnations)
-        elif isinstance(message, Stopping):
-            self.peer_status.on_peer_stopping(peer)
-        elif isinstance(message, AppliedIndexes):
-            self.peer_status.on_applied_indexes(peer, incarnation, message)
-        elif isinstance(message, StatusRequest | StatusResponse):
-            self.status_stream.on_message(peer, message)
-        elif isinstance(message, ServiceQuery | ServiceReport):
-            self.spawn(self._service_operations.on_message(peer, message), "service-query")
-        elif isinstance(message, ShardReport | BalanceLeader):
-            self._placement.on_message(peer, message)
-        elif isinstance(message, BackupRequest):
-            if self._admission.is_member(peer):
-                self._backup_participant.on_request(peer, message)
-        elif isinstance(message, BackupResponse):
-            self.backup_coordinator.on_response(peer, message)
-        elif group is None:
-            return
-        elif isinstance(message, Sleep):
-            self._quiescence.on_sleep(peer, group, message)
-        elif isinstance(message, WakeUp):
-            self._quiescence.keep_awake(group.group_id)
-        elif isinstance(message, TransferRequest):
-            self.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
-        else:
-            group.receive(peer, incarnation, message)
 
     def on_batch_end(self, peer: int) -> None:
         self._driver.flush_now()
@@ -784,7 +718,7 @@ class Node:
     def _send_for_backup(self, node: int, message: BackupRequest | BackupResponse) -> bool:
         """Send a message to a member, which may be this node. Return False if it is not connected."""
         if node == self.config.node:
-            self._loop.call_soon(self._handle_node_message, node, "", None, message)
+            self._loop.call_soon(self._dispatcher.dispatch_node_message, node, "", None, message)
             return True
         self._driver.schedule()
         return self._host.send(CLUSTER_GROUP, node, message)

@@ -170,6 +170,7 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "quorate_simulator_node": (
             "quorate.net.peer.connection",
             "quorate.net.peer.listener",
+            "quorate.node.dispatcher",
             "quorate.node.monitoring.stall_detector",
             "quorate.node.node",
             "quorate.node.replication.disk_full",

@@ -1,0 +1,158 @@
+"""Routes each message from a peer to a group's replica or to the component of the node that handles it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Mapping
+from typing import Any, Protocol
+
+from quorate.consensus.api.replica import (
+    Message,
+    Receive,
+)
+from quorate.node.admin.services import ServiceOperations
+from quorate.node.admin.status_stream import StatusStream
+from quorate.node.backup.coordinator import BackupCoordinator
+from quorate.node.backup.participant import BackupParticipant
+from quorate.node.config.config import NodeConfig
+from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.replication.disk_full import DiskFullTracker
+from quorate.node.replication.driver import Driver
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.leader_transfer import LeaderTransfer
+from quorate.node.replication.messages import (
+    NODE_MESSAGES,
+    AppliedIndexes,
+    BackupRequest,
+    BackupResponse,
+    BalanceLeader,
+    BootstrapPeers,
+    DiskStatus,
+    NodeHeartbeat,
+    OpenedEnvelope,
+    ServiceMessage,
+    ServiceQuery,
+    ServiceReport,
+    ShardReport,
+    Sleep,
+    StatusRequest,
+    StatusResponse,
+    Stopping,
+    TransferRequest,
+    WakeUp,
+)
+from quorate.node.replication.quiescence import Quiescence
+from quorate.node.sharding.controller import PlacementController
+from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.services.membership.directory import replica_identity
+from quorate.storage.wal.log import WriteAheadLog
+
+
+class ReceivingNode(Protocol):
+    """The parts of a node that its `MessageDispatcher` uses."""
+
+    config: NodeConfig
+    is_stopping: bool
+    peer_status: PeerTracker
+    status_stream: StatusStream
+    backup_coordinator: BackupCoordinator
+    leader_transfer: LeaderTransfer
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
+
+
+class MessageDispatcher:
+    """Delivers peer messages, and drops those that are stale or that a full or stopping node must not process."""
+
+    def __init__(
+        self,
+        node: ReceivingNode,
+        groups: Mapping[int, ReplicatedGroup],
+        routers: Mapping[int, HostedRouter],
+        driver: Driver,
+        wal: WriteAheadLog,
+        disk_tracker: DiskFullTracker,
+        quiescence: Quiescence,
+        admission: PeerAdmission,
+        service_operations: ServiceOperations,
+        placement: PlacementController,
+        backup_participant: BackupParticipant,
+    ) -> None:
+        self._node = node
+        self._groups = groups
+        self._routers = routers
+        self._driver = driver
+        self._wal = wal
+        self._disk_tracker = disk_tracker
+        self._quiescence = quiescence
+        self._admission = admission
+        self._service_operations = service_operations
+        self._placement = placement
+        self._backup_participant = backup_participant
+
+    def dispatch(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
+        """Route one peer message to its group's replica or to a node-level handler."""
+        if type(message) is ServiceMessage and (router := self._routers.get(group_id)) is not None:
+            router.receive(peer, message.content)
+            return
+        group = self._groups.get(group_id)
+        if group is not None and (group.replica_set is not None or type(message) is OpenedEnvelope):
+            envelope = message if type(message) is OpenedEnvelope else OpenedEnvelope(0, 0, message)
+            if group.replica_set is None or not group.replica_set.is_current(
+                peer, envelope.sender_replica, self._node.config.node, envelope.recipient_replica
+            ):
+                return
+            incarnation, message = replica_identity(incarnation, envelope.sender_replica), envelope.message
+        if type(message) in NODE_MESSAGES:
+            self.dispatch_node_message(peer, incarnation, group, message)
+        elif group is None:
+            return  # Nodes create and drop a group at different times, and the protocols retry.
+        elif self._wal.is_full and not self._disk_tracker.has_space_for(message.payload_bytes()):
+            # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
+            # survive a full disk.
+            group.on_disk_full()
+        elif self._node.is_stopping and message.is_leadership_transfer():
+            return  # the leader knows that this node is stopping and picks another successor
+        else:
+            self._driver.step(group_id, Receive(peer, message, incarnation))
+
+    def dispatch_node_message(
+        self, peer: int, incarnation: str, group: ReplicatedGroup | None, message: Message
+    ) -> None:
+        """Dispatch a peer message that is not part of a consensus protocol."""
+        if isinstance(message, NodeHeartbeat):
+            self._quiescence.on_heartbeat(peer)
+        elif isinstance(message, DiskStatus):
+            self._disk_tracker.on_disk_status(peer, message.full)
+        elif isinstance(message, BootstrapPeers):
+            self._admission.on_bootstrap_peers(peer, incarnation, message.incarnations)
+        elif isinstance(message, Stopping):
+            self._node.peer_status.on_peer_stopping(peer)
+        elif isinstance(message, AppliedIndexes):
+            self._node.peer_status.on_applied_indexes(peer, incarnation, message)
+        elif isinstance(message, StatusRequest | StatusResponse):
+            self._node.status_stream.on_message(peer, message)
+        elif isinstance(message, ServiceQuery | ServiceReport):
+            self._node.spawn(self._service_operations.on_message(peer, message), "service-query")
+        elif isinstance(message, ShardReport | BalanceLeader):
+            self._placement.on_message(peer, message)
+        elif isinstance(message, BackupRequest):
+            if self._admission.is_member(peer):
+                self._backup_participant.on_request(peer, message)
+        elif isinstance(message, BackupResponse):
+            self._node.backup_coordinator.on_response(peer, message)
+        elif group is None:
+            return
+        elif isinstance(message, Sleep):
+            self._quiescence.on_sleep(peer, group, message)
+        elif isinstance(message, WakeUp):
+            self._quiescence.keep_awake(group.group_id)
+        elif isinstance(message, TransferRequest):
+            self._node.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
+        else:
+            group.receive(peer, incarnation, message)
+
+    async def _handle_transfer_request(self, group: ReplicatedGroup, target: int) -> None:
+        if target in group.replica.configuration().voters:
+            await self._node.leader_transfer.transfer(group, "request", "a transfer was requested", target)
