@@ -8,7 +8,7 @@ from tests.mutation.mutant import Change, Mutant
 
 _DIRECTORY: Final = "quorate.services.membership.directory"
 _GROUP_MANAGER: Final = "quorate.node.group_manager"
-_STORE: Final = "quorate.services.membership.store"
+_GROUP_REGISTRY: Final = "quorate.services.membership.group_registry"
 
 MUTANTS: Final = (
     Mutant(
@@ -16,7 +16,7 @@ MUTANTS: Final = (
         "Group IDs are unique: the ID of the newest group is assigned again after that group is dropped",
         (
             Change(
-                _STORE,
+                _GROUP_REGISTRY,
                 "group, initial = directory.next_group, ",
                 "group, initial = max(FIRST_CREATED_GROUP, max(directory.groups) + 1), ",
             ),
@@ -72,6 +72,6 @@ MUTANTS: Final = (
     Mutant(
         "returning_replica_keeps_id",
         "Election Safety: a replica that returns to a node without its votes has the identity of its first stay",
-        (Change(_STORE, "dict.fromkeys(nodes, version)", "dict.fromkeys(nodes, 0)"),),
+        (Change(_GROUP_REGISTRY, "dict.fromkeys(nodes, version)", "dict.fromkeys(nodes, 0)"),),
     ),
 )

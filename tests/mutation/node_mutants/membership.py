@@ -223,8 +223,8 @@ from quorate.consensus.api.quorums import Majority
         (
             Change(
                 _STORE,
-                "self.removed, self.group_versions = state.removed, state.group_versions",
-                "self.removed, self.group_versions = {}, state.group_versions",
+                "self.removed, self.sharding = state.removed, state.sharding",
+                "self.removed, self.sharding = {}, state.sharding",
             ),
         ),
     ),

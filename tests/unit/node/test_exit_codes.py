@@ -226,7 +226,7 @@ def test_services_setting_must_match_until_the_cluster_has_a_group_directory(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("quorate.services.membership.store.ClusterStore._seed_directory", lambda *_: None)
+    monkeypatch.setattr("quorate.services.membership.group_registry.GroupRegistry.seed_directory", lambda *_: None)
     disk = SimulatedDisk()
     assert run_node(disk, services=formed_with) == EXIT_OK
     disk.lose_power(Random(1))

@@ -110,7 +110,7 @@ def simulate_change(state: ClusterStore, change: Add | Promote | Remove) -> str 
         group = state.shard_map.groups[shard]
         replica_set = state.directory.replica_sets()[group]
         # Which nodes take the replicas makes no difference to the membership.
-        state.change_replica_set(group, {*replica_set.nodes} - {change.node})
+        state.group_registry.change_replica_set(group, {*replica_set.nodes} - {change.node})
         state.execute(VersionReached(group, 0, state.directory.replica_sets()[group].version))
     return state.execute(change).problem
 

@@ -32,6 +32,7 @@ from quorate.services.membership.commands import (
     StartReshard,
 )
 from quorate.services.membership.directory import MAX_GROUPS, NOT_SEEDED, GroupDirectory, ReplicaSet
+from quorate.services.membership.group_registry import GroupRegistry
 
 DEFAULT_REPLICA_COUNT: Final = 3
 STALE_PLAN: Final = "the plan is stale, because the shards or their replicas have changed in the meantime; try again"
@@ -65,8 +66,11 @@ class Cluster(Protocol):
     """The parts of `ClusterStore` that the sharding commands use. Its methods document themselves there."""
 
     members: dict[int, Member]
-    directory: GroupDirectory
+    group_registry: GroupRegistry
     sharding: ShardingState
+
+    @property
+    def directory(self) -> GroupDirectory: ...
 
     @property
     def voters(self) -> list[int]: ...
@@ -74,14 +78,6 @@ class Cluster(Protocol):
     def require_member(self, node: int) -> Member: ...
 
     def check_no_pending_change(self) -> None: ...
-
-    def check_replica_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]: ...
-
-    def add_group(self, service: str, protocol: str, nodes: tuple[int, ...] | None) -> int: ...
-
-    def remove_group(self, group: int) -> None: ...
-
-    def change_replica_set(self, group: int, nodes: Iterable[int]) -> None: ...
 
 
 def replica_sets(cluster: Cluster) -> dict[ShardId, ReplicaSet]:
@@ -145,13 +141,10 @@ class ShardingCommands:
             raise InvalidChangeError(f"the cluster would have more than {MAX_GROUPS} groups, which is the maximum")
         placements = {shard: self._check_nodes(command.placements[shard], ()) for shard in unplaced}
         if first.replica_set is None:
-            # Every member holds a replica with the ID 0 so far, and keeps it until the group has left it behind.
-            everywhere = tuple(sorted(cluster.members))
-            replica_set = ReplicaSet(everywhere, dict.fromkeys(everywhere, 0))
-            cluster.directory = cluster.directory.with_record(replace(first, replica_set=replica_set))
-            cluster.change_replica_set(first.group, placements[FIRST_SHARD])
+            cluster.group_registry.make_replica_set_explicit(first.group)
+            cluster.group_registry.change_replica_set(first.group, placements[FIRST_SHARD])
         groups = shard_map.groups | {
-            shard: cluster.add_group(first.service, first.protocol, placements[shard]) for shard in added
+            shard: cluster.group_registry.add_group(first.service, first.protocol, placements[shard]) for shard in added
         }
         target = balanced_ranges(shard_map.ranges, [*groups][: command.shard_count])
         shard_map = ShardMap(
@@ -177,7 +170,7 @@ class ShardingCommands:
             self._update(shard_map=shard_map)
             return
         # A shard releases a slot only once it has no locks, so no transaction can still need this group.
-        self._cluster.remove_group(shard_map.groups[move.source])
+        self._cluster.group_registry.remove_group(shard_map.groups[move.source])
         groups = {shard: group for shard, group in shard_map.groups.items() if shard != move.source}
         self._update(
             shard_map=replace(shard_map, groups=groups),
@@ -193,7 +186,7 @@ class ShardingCommands:
         if current is None or command.directory_version != cluster.directory.version:
             raise InvalidChangeError(STALE_PLAN)
         nodes = self._check_nodes(command.nodes, [*current.replica_ids])
-        cluster.change_replica_set(shard_map.groups[command.shard], nodes)
+        cluster.group_registry.change_replica_set(shard_map.groups[command.shard], nodes)
         if command.is_pinned:
             self._update(pinned=_with(cluster.sharding.pinned, command.shard))
 
@@ -254,7 +247,9 @@ class ShardingCommands:
         shard_map = self._cluster.sharding.shard_map
         for shard, replica_set in replica_sets(self._cluster).items():
             if shard_map is not None and old in replica_set.nodes:
-                self._cluster.change_replica_set(shard_map.groups[shard], {new, *replica_set.nodes} - {old})
+                self._cluster.group_registry.change_replica_set(
+                    shard_map.groups[shard], {new, *replica_set.nodes} - {old}
+                )
 
     def check_resync(self, node: int) -> None:
         """Reject a new data directory if a shard has no quorum without the old one, which would be retired for good."""
@@ -273,7 +268,7 @@ class ShardingCommands:
             previous = replica_set.reached_nodes
             is_target = node in replica_set.nodes and node not in previous
             if shard_map is not None and is_target and all(other in cluster.members for other in previous):
-                cluster.change_replica_set(shard_map.groups[shard], previous)
+                cluster.group_registry.change_replica_set(shard_map.groups[shard], previous)
 
     def on_members_left(self) -> None:
         """Forget the nodes that are no longer members, because their IDs may be reused."""
@@ -312,7 +307,7 @@ class ShardingCommands:
         for node in nodes:
             if node in self._cluster.sharding.draining and node not in current:
                 raise InvalidChangeError(f"node {node} is being drained, so it cannot take a replica")
-        return self._cluster.check_replica_nodes(nodes, current)
+        return self._cluster.group_registry.check_replica_nodes(nodes, current)
 
 
 def _with(items: Iterable[int], item: int) -> tuple[int, ...]:

@@ -8,7 +8,7 @@ No other change is accepted while one is pending, because two concurrent changes
 that the other is about to change. There are two exceptions. A change that waits for a node that may never join or catch
 up can always be cancelled, and a learner can join at any time.
 
-The store also holds the group directory (see `directory`). A change of one group's replica set does not affect the
+The store also holds the group directory (see `group_registry`). A change of one group's replica set does not affect the
 other groups or the membership version. A member cannot leave while an explicit replica set lists it, and a
 membership change waits only for the explicit sets that contain a changed member. Shards are in `sharding`.
 
@@ -17,8 +17,7 @@ A rejected command changes nothing.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Self
 from zlib import crc32
 
@@ -27,9 +26,8 @@ from msgspec.structs import replace
 
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import Configuration
-from quorate.consensus.registry import PROTOCOLS
 from quorate.services.api import SnapshotChunks
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
+from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (
@@ -63,22 +61,15 @@ from quorate.services.membership.commands import (
     decode,
 )
 from quorate.services.membership.directory import (
-    FIRST_CREATED_GROUP,
-    MAX_GROUPS,
-    NOT_SEEDED,
     GroupDirectory,
-    GroupRecord,
     ReplicaSet,
-    replica_identity,
 )
+from quorate.services.membership.group_registry import GroupRegistry, format_ids
 from quorate.services.membership.sharding import ShardingCommands, ShardingState, replica_sets
 
 MAX_MEMBERS: Final = 9
 """The maximum number of members, excluding those about to be replaced. The node configuration has the same limit."""
 MAX_NODE_ID: Final = 999_999_999
-_CLUSTER_GROUP: Final = 0
-_SERVICE_NAME_PATTERN: Final = re.compile(r"[a-z0-9_]{1,32}")
-"""A service's name is part of the names of its snapshot files."""
 
 
 class MembershipResult(msgspec.Struct, frozen=True):
@@ -132,11 +123,10 @@ class ClusterStore:
         """
         self.removed: dict[str, int] = {}
         """The permanently retired incarnations, each with the ID of the node that it belonged to."""
-        self.group_versions: dict[int, int] = {}
-        """The membership version that each group has committed."""
-        self.directory = GroupDirectory()
         self.sharding = ShardingState()
         shards = self._shards = ShardingCommands(self)
+        registry = GroupRegistry(self, self._finish_change_if_complete, shards.on_service_dropped)
+        self.group_registry: GroupRegistry = registry
         self._handlers: Final[dict[type[AnyCommand], Callable[..., int | None]]] = {
             FormCluster: self._form,
             Add: self._add,
@@ -147,12 +137,12 @@ class ClusterStore:
             BindIncarnation: self._bind,
             Resync: self._resync,
             UpdateAddresses: self._update_addresses,
-            VersionReached: self._record_version_reached,
+            VersionReached: registry.record_version_reached,
             Recover: self._recover,
-            SeedDirectory: self._seed_directory,
-            CreateGroup: self._create_group,
-            DropGroup: self._drop_group,
-            SetReplicas: self._set_replicas,
+            SeedDirectory: registry.seed_directory,
+            CreateGroup: registry.create_group,
+            DropGroup: registry.drop_group,
+            SetReplicas: registry.set_replicas,
             StartReshard: shards.start_reshard,
             FinishSlotMove: shards.finish_slot_move,
             PlaceShard: shards.place_shard,
@@ -164,6 +154,16 @@ class ClusterStore:
         }
 
     # --- queries -----------------------------------------------------------------------------
+
+    @property
+    def directory(self) -> GroupDirectory:
+        """The records of all groups."""
+        return self.group_registry.directory
+
+    @property
+    def group_versions(self) -> Mapping[int, int]:
+        """The membership version that each group has committed."""
+        return self.group_registry.versions
 
     @property
     def groups(self) -> list[int]:
@@ -199,27 +199,12 @@ class ClusterStore:
 
     def group_configuration(self, group: int) -> Configuration:
         """Return the configuration that a group should reach."""
-        return self._configuration_for(self.replica_set(group))
+        return self.group_registry.configuration_for(self.replica_set(group))
 
     def group_configuration_version(self, group: int) -> int:
         """Return the version of `group_configuration`, without building it."""
         replica_set = self.replica_set(group)
         return self.version + (0 if replica_set is None else replica_set.version)
-
-    def _configuration_for(self, replica_set: ReplicaSet | None) -> Configuration:
-        target = self.target_configuration()
-        if replica_set is None:
-            return target
-        voters, learners = (
-            {
-                node: replica_identity(incarnation, replica_set.replica_ids[node])
-                for node, incarnation in incarnations.items()
-                if node in replica_set.nodes
-            }
-            for incarnations in (target.voters, target.learners)
-        )
-        # Neither version ever decreases, so their sum identifies the pair.
-        return Configuration.make(self.version + replica_set.version, voters, learners)
 
     def progress_report(self, group: int) -> VersionReached | None:
         """Return the command that reports that a group has committed `group_configuration`, unless that is known."""
@@ -230,7 +215,7 @@ class ClusterStore:
 
     def pending_groups(self) -> dict[int, int]:
         """Return the version of each group that has not reached the current membership version."""
-        return {group: self.group_versions[group] for group in self.groups if self.group_versions[group] < self.version}
+        return {group: version for group, version in sorted(self.group_versions.items()) if version < self.version}
 
     def is_promotion_pending(self, node: int) -> bool:
         """Return whether the node has been promoted, but some group may not count it as a voter yet."""
@@ -307,7 +292,7 @@ class ClusterStore:
         except InvalidChangeError as error:
             return MembershipResult(self.version, str(error))
         if self.version != version:
-            self._advance_unaffected_groups(version, members)
+            self.group_registry.advance_unaffected_groups(version, members)
         return MembershipResult(self.version, None, self.serialize() != before, group)
 
     def serialize(self) -> bytes:
@@ -348,8 +333,8 @@ class ClusterStore:
         self.cluster_id, self.version = state.cluster_id, state.version
         self.members = {member.node: member for member in state.members}
         self.leaving = {member.node: member for member in state.leaving}
-        self.removed, self.group_versions = state.removed, state.group_versions
-        self.directory, self.sharding = state.directory, state.sharding
+        self.removed, self.sharding = state.removed, state.sharding
+        self.group_registry.reset(state.directory, state.group_versions)
 
     def snapshot(self) -> SnapshotChunks:
         """Return a snapshot with a single chunk, which is encoded during this call."""
@@ -397,7 +382,7 @@ class ClusterStore:
                 )
             if replaced_member.node in replaced:
                 raise InvalidChangeError(f"node {replaced_member.node} is already being replaced")
-            self._check_in_no_replica_set(replaced_member.node)
+            self.group_registry.check_in_no_replica_set(replaced_member.node)
             replaced.add(replaced_member.node)
         if len(self.members) + 1 - len(replaced) > MAX_MEMBERS:
             raise InvalidChangeError(f"the cluster has {len(self.members)} members; the maximum is {MAX_MEMBERS}")
@@ -429,9 +414,9 @@ class ClusterStore:
     def _remove(self, command: Remove) -> None:
         self._check_version(command.expected_version)
         member = self.require_member(command.node)
-        self._check_in_no_replica_set(member.node)
+        self.group_registry.check_in_no_replica_set(member.node)
         if shards := self.shards_to_drain(member.node):
-            raise InvalidChangeError(f"node {member.node} must be drained first: it holds shards {_format_ids(shards)}")
+            raise InvalidChangeError(f"node {member.node} must be drained first: it holds shards {format_ids(shards)}")
         cancels_promotion = self.is_promotion_pending(member.node)
         reinstated = self.leaving.get(member.replaces) if cancels_promotion else None
         if member.voter:
@@ -449,134 +434,6 @@ class ClusterStore:
         self._check_version(command.expected_version)
         self.check_no_pending_change()
         self._increment_version()
-
-    # --- the group directory -----------------------------------------------------------------
-
-    def _seed_directory(self, command: SeedDirectory) -> None:
-        self._check_formed()
-        if self.directory.version:
-            return
-        records = sorted(command.records, key=lambda record: record.group)
-        if [record.group for record in records] != self.groups:
-            raise InvalidChangeError(
-                f"the cluster was formed with the groups {_format_ids(self.groups)}, not "
-                f"{_format_ids([record.group for record in records])}"
-            )
-        groups = {record.group: GroupRecord(record.group, record.service, record.protocol) for record in records}
-        self.directory = GroupDirectory(1, max(FIRST_CREATED_GROUP, self.groups[-1] + 1), groups)
-
-    def _create_group(self, command: CreateGroup) -> int:
-        directory, cluster = self.directory, self._require_record(_CLUSTER_GROUP)
-        if not _SERVICE_NAME_PATTERN.fullmatch(command.service) or command.service == cluster.service:
-            raise InvalidChangeError(f"{command.service[:40]!r} is not a valid name for a service")
-        # Explicit quorum sizes are safe only for fixed voters, which the cluster has if its own group uses such sizes.
-        if command.protocol not in PROTOCOLS and (command.protocol != cluster.protocol or command.nodes is not None):
-            raise InvalidChangeError(f"a new group must use {', '.join(PROTOCOLS)}, not {command.protocol[:40]!r}")
-        if command.is_exclusive and directory.groups_of(command.service):
-            raise InvalidChangeError(f"the service {command.service} is already enabled")
-        if len(directory.groups) >= MAX_GROUPS:
-            raise InvalidChangeError(f"the cluster has {len(directory.groups)} groups, which is the maximum")
-        # A pending change may have promoted a node that never arrives, without which the group might have no quorum.
-        self.check_no_pending_change()
-        nodes = None if command.nodes is None else self.check_replica_nodes(command.nodes, ())
-        return self.add_group(command.service, command.protocol, nodes)
-
-    def add_group(self, service: str, protocol: str, nodes: tuple[int, ...] | None) -> int:
-        """Add a group that has been validated to the directory, and return its ID. Only commands may call this."""
-        directory = self.directory
-        replica_set = None if nodes is None else ReplicaSet(nodes, dict.fromkeys(nodes, 0))
-        group, initial = directory.next_group, self._configuration_for(replica_set)
-        self.directory = directory.with_record(GroupRecord(group, service, protocol, initial, replica_set))
-        self.group_versions[group] = self.version
-        return group
-
-    def _drop_group(self, command: DropGroup) -> None:
-        record = self._require_record(command.group)
-        if command.group == _CLUSTER_GROUP:
-            raise InvalidChangeError("the cluster group cannot be dropped")
-        groups = [command.group]
-        is_shard = self.shard_map is not None and command.group in self.shard_map.groups.values()
-        if self.shard_map is not None and is_shard:
-            if command.group != self.shard_map.groups[FIRST_SHARD]:
-                raise InvalidChangeError(f"group {command.group} is a shard: use `quorate shard reshard` to remove it")
-            groups = [group for group in self.shard_map.groups.values() if group in self.directory.groups]
-        if self.directory.groups.keys() == {_CLUSTER_GROUP, *groups}:
-            raise InvalidChangeError(f"{record.service} is the cluster's last service: enable another one first")
-        for group in groups:
-            self.remove_group(group)
-        if is_shard:
-            self._shards.on_service_dropped()
-
-    def remove_group(self, group: int) -> None:
-        """Remove a group from the directory. Only commands may call this."""
-        self.directory = self.directory.without(group)
-        del self.group_versions[group]
-        self._finish_change_if_complete()
-
-    def _set_replicas(self, command: SetReplicas) -> None:
-        record = self._require_record(command.group)
-        current = record.replica_set
-        if current is None:
-            raise InvalidChangeError(f"group {record.group} runs on all members: change the membership instead")
-        self.change_replica_set(record.group, self.check_replica_nodes(command.nodes, current.nodes))
-
-    def change_replica_set(self, group: int, nodes: Iterable[int]) -> None:
-        """Give an explicit replica set new nodes, which have been validated. Only commands may call this."""
-        record, nodes = self.directory.groups[group], tuple(sorted(nodes))
-        current = record.replica_set
-        assert current is not None
-        if nodes == current.nodes:
-            return
-        version = current.version + 1
-        # A node whose removal is still in progress has kept its replica, and with it its replica ID.
-        replica_ids = dict(sorted((dict.fromkeys(nodes, version) | current.replica_ids).items()))
-        replica_set = ReplicaSet(nodes, replica_ids, version, current.reached_version)
-        self.directory = self.directory.with_record(replace(record, replica_set=replica_set))
-
-    def _record_replica_set_reached(self, group: int, version: int) -> None:
-        """Release the former replicas of a group, once it has committed a configuration that does not need them."""
-        current = self.replica_set(group)
-        if current is not None and current.is_changing and version == current.version:
-            replica_ids = {node: current.replica_ids[node] for node in current.nodes}
-            replica_set = ReplicaSet(current.nodes, replica_ids, version, version)
-            self.directory = self.directory.with_record(replace(self.directory.groups[group], replica_set=replica_set))
-
-    def _require_record(self, group: int) -> GroupRecord:
-        self._check_formed()
-        if not self.directory.version:
-            raise InvalidChangeError(NOT_SEEDED)
-        record = self.directory.groups.get(group)
-        if record is None:
-            raise InvalidChangeError(f"there is no group {group}")
-        return record
-
-    def check_replica_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]:
-        """Check the nodes of a replica set that consists of `current` so far, and return them sorted."""
-        replaced = {member.replaces for member in self.members.values()}
-        for node in nodes:
-            member = self.require_member(node)
-            if node in current:
-                continue
-            if not member.voter or self.is_promotion_pending(node):
-                raise InvalidChangeError(f"node {node} is not a voter yet, so it cannot take a replica")
-            if node in replaced:
-                raise InvalidChangeError(f"node {node} is being replaced, so it cannot take a replica")
-        if not any(self.members[node].voter for node in nodes):
-            raise InvalidChangeError("a replica set needs at least one voter")
-        return tuple(sorted(set(nodes)))
-
-    def _check_in_no_replica_set(self, node: int) -> None:
-        """Check the groups that are not shards, because nothing moves their replicas automatically."""
-        shard_groups = set() if self.shard_map is None else {*self.shard_map.groups.values()}
-        by_group = self.directory.replica_sets()
-        groups = [group for group in by_group if node in by_group[group].nodes and group not in shard_groups]
-        if groups:
-            services = ", ".join(sorted({self.directory.groups[group].service for group in groups}))
-            raise InvalidChangeError(
-                f"node {node} is in the explicit replica set of groups {_format_ids(groups)} ({services}): the program "
-                f"that created them must first submit SetReplicas without node {node}, which works while that node is "
-                "down if the group has a quorum; or delete their data with `quorate service disable`"
-            )
 
     # --- commands from nodes -----------------------------------------------------------------
 
@@ -644,23 +501,6 @@ class ClusterStore:
             client_addresses=command.client_addresses,
         )
 
-    def _record_version_reached(self, command: VersionReached) -> None:
-        self._check_formed()
-        if self.directory.is_dropped(command.group):
-            return
-        current_version = self.group_versions.get(command.group)
-        if current_version is None:
-            raise InvalidChangeError(f"there is no group {command.group}; the groups are {_format_ids(self.groups)}")
-        if command.version > self.version:
-            raise InvalidChangeError(
-                f"group {command.group} cannot have reached version {command.version}: the membership is at version "
-                f"{self.version}"
-            )
-        self._record_replica_set_reached(command.group, command.replica_set_version)
-        if command.version > current_version:
-            self.group_versions[command.group] = command.version
-            self._finish_change_if_complete()
-
     # --- cluster formation and recovery ------------------------------------------------------
 
     def _form(self, command: FormCluster) -> None:
@@ -687,20 +527,7 @@ class ClusterStore:
         self._reset_members(command.cluster_id, [survivor], groups, version)
         self.removed |= removed
         self._shards.on_recovered()
-        if directory.version:
-            # The survivor has a new incarnation, so its replica IDs can start again.
-            alone = ReplicaSet((survivor.node,), {survivor.node: 0})
-            records = {
-                # Explicit quorum sizes, as in paxos:4+2, were valid only for the former voters.
-                group: replace(
-                    record,
-                    protocol=record.protocol.partition(":")[0],
-                    replica_set=None if record.replica_set is None else alone,
-                )
-                for group, record in directory.groups.items()
-                if group in self.group_versions
-            }
-            self.directory = GroupDirectory(directory.version + 1, directory.next_group, records)
+        self.group_registry.on_recovered(survivor.node)
 
     def _reset_members(self, cluster_id: str, members: Sequence[Member], groups: Sequence[int], version: int) -> None:
         """Validate `members` and make them the entire membership."""
@@ -708,23 +535,7 @@ class ClusterStore:
             raise InvalidChangeError("a cluster needs an id")
         if not groups:
             raise InvalidChangeError("a cluster needs at least one group")
-        if not any(member.voter for member in members) or len(members) > MAX_MEMBERS:
-            raise InvalidChangeError(f"a cluster needs 1 to {MAX_MEMBERS} members, including at least one voter")
-        if invalid_ids := [member.node for member in members if not 0 <= member.node <= MAX_NODE_ID]:
-            raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {invalid_ids[0]}")
-        if unbound_ids := [member.node for member in members if not member.incarnation]:
-            raise InvalidChangeError(f"nodes {_format_ids(unbound_ids)} have no incarnation")
-        try:
-            addresses = {normalize_address(member.address) for member in members}
-        except ValueError as error:
-            raise InvalidChangeError(str(error)) from error
-        for field_name, values in (
-            ("id", {member.node for member in members}),
-            ("address", addresses),
-            ("incarnation", {member.incarnation for member in members}),
-        ):
-            if len(values) != len(members):
-                raise InvalidChangeError(f"two members have the same {field_name}")
+        _check_initial_members(members)
         self.cluster_id, self.version = cluster_id, version
         self.members = {
             member.node: replace(
@@ -733,7 +544,7 @@ class ClusterStore:
             for member in sorted(members, key=lambda member: member.node)
         }
         self.leaving = {}
-        self.group_versions = dict.fromkeys(sorted(groups), version)
+        self.group_registry.reset(self.directory, dict.fromkeys(sorted(groups), version))
 
     # --- state changes -----------------------------------------------------------------------
 
@@ -761,18 +572,6 @@ class ClusterStore:
     def _increment_version(self) -> None:
         self.version += 1
 
-    def _advance_unaffected_groups(self, previous_version: int, previous_members: dict[int, Member]) -> None:
-        """Count groups whose members have not changed as up to date, so that they block nothing without a quorum."""
-
-        def role(member: Member | None) -> tuple[bool, str] | None:
-            return None if member is None else (member.voter, member.incarnation)
-
-        for group, replica_set in self.directory.replica_sets().items():
-            if self.group_versions[group] == previous_version and all(
-                role(previous_members.get(node)) == role(self.members.get(node)) for node in replica_set.replica_ids
-            ):
-                self.group_versions[group] = self.version
-
     def _finish_change_if_complete(self) -> None:
         """Drop the leaving members and complete any replacements once every group has reached the current version."""
         if self.pending_groups():
@@ -785,12 +584,13 @@ class ClusterStore:
 
     # --- checks ------------------------------------------------------------------------------
 
-    def _check_formed(self) -> None:
+    def check_formed(self) -> None:
+        """Raise `InvalidChangeError` if the cluster has not been formed."""
         if not self.version:
             raise InvalidChangeError("the cluster has not been formed yet: its founding members have not all met")
 
     def _check_version(self, expected_version: int) -> None:
-        self._check_formed()
+        self.check_formed()
         if expected_version not in (0, self.version):
             raise InvalidChangeError(
                 f"the membership has changed: it is at version {self.version}, not {expected_version}; review the "
@@ -799,12 +599,12 @@ class ClusterStore:
 
     def require_member(self, node: int) -> Member:
         """Return the member with this ID, or raise `InvalidChangeError`."""
-        self._check_formed()
+        self.check_formed()
         member = self.members.get(node)
         if member is None:
             if node in self.leaving:
                 raise InvalidChangeError(f"node {node} is already leaving: {self._describe_pending_groups()}")
-            raise InvalidChangeError(f"there is no node {node}; the members are {_format_ids(sorted(self.members))}")
+            raise InvalidChangeError(f"there is no node {node}; the members are {format_ids(sorted(self.members))}")
         return member
 
     def _require_promotable(self, node: int) -> Member:
@@ -858,5 +658,22 @@ class ClusterStore:
         self._check_address(command.node, command.address)
 
 
-def _format_ids(nodes: Sequence[int]) -> str:
-    return ", ".join(map(str, nodes)) or "none"
+def _check_initial_members(members: Sequence[Member]) -> None:
+    """Raise `InvalidChangeError` unless a cluster can be formed or recovered with these members."""
+    if not any(member.voter for member in members) or len(members) > MAX_MEMBERS:
+        raise InvalidChangeError(f"a cluster needs 1 to {MAX_MEMBERS} members, including at least one voter")
+    if invalid_ids := [member.node for member in members if not 0 <= member.node <= MAX_NODE_ID]:
+        raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {invalid_ids[0]}")
+    if unbound_ids := [member.node for member in members if not member.incarnation]:
+        raise InvalidChangeError(f"nodes {format_ids(unbound_ids)} have no incarnation")
+    try:
+        addresses = {normalize_address(member.address) for member in members}
+    except ValueError as error:
+        raise InvalidChangeError(str(error)) from error
+    for field_name, values in (
+        ("id", {member.node for member in members}),
+        ("address", addresses),
+        ("incarnation", {member.incarnation for member in members}),
+    ):
+        if len(values) != len(members):
+            raise InvalidChangeError(f"two members have the same {field_name}")
