@@ -39,6 +39,10 @@ def group(service: str = "zookeeper", **changes: Any) -> dict[str, Any]:
     } | changes
 
 
+def router_status(**changes: Any) -> dict[str, Any]:
+    return {"service": "objects", "group": 1, "serving": True, "map_version": 0, "shards": {}, "frontend": {}} | changes
+
+
 def member(node: int, **changes: Any) -> dict[str, Any]:
     return {
         "node": node,

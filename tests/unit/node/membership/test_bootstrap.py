@@ -25,7 +25,7 @@ def join_states(cluster: ZooKeeperCluster) -> dict[int, str]:
 
 def cluster_ids(cluster: ZooKeeperCluster) -> set[str]:
     """Return the IDs of the clusters that have been formed."""
-    return {running.status().cluster_id for running in cluster.nodes.values()} - {""}
+    return {running.local_identity().cluster_id for running in cluster.nodes.values()} - {""}
 
 
 def test_cluster_forms_only_after_all_founding_members_have_met() -> None:
@@ -40,7 +40,7 @@ def test_cluster_forms_only_after_all_founding_members_have_met() -> None:
     # Nodes 0 and 2 have met all members. Node 1 has not met node 2, so it would mistake a replacement data directory of
     # node 2 for the original.
     assert join_states(cluster) == {0: "forming", 1: "forming", 2: "forming"}
-    assert "have not met each other" in cluster.nodes[0].status().waiting_for
+    assert "have not met each other" in str(cluster.nodes[0].status().waiting_for)
     cluster.heal(1, 2)
     cluster.wait_for_leader()
     assert len(cluster_ids(cluster)) == 1
@@ -68,7 +68,7 @@ def test_data_loss_during_bootstrap_does_not_create_a_second_cluster() -> None:
     cluster.pass_time(10)
     assert len(cluster_ids(cluster)) <= 1
     # Node 0 has seen the lost data directory, so an operator has to intervene. The status explains this.
-    assert "changed its data directory while the cluster was forming" in cluster.nodes[2].status().waiting_for
+    assert "changed its data directory while the cluster was forming" in str(cluster.nodes[2].status().waiting_for)
     cluster.close()
 
 
@@ -90,7 +90,7 @@ def test_protocol_mismatch_blocks_bootstrap_and_is_reported() -> None:
         cluster.start(node)
     cluster.pass_time(5)
     assert join_states(cluster) == {0: "forming", 1: "forming", 2: "forming"}
-    waiting_for = cluster.nodes[2].status().waiting_for
+    waiting_for = str(cluster.nodes[2].status().waiting_for)
     assert "node 2 runs the protocol raft, but node 0 runs paxos" in waiting_for
     assert "give a new node the same `protocol`" in waiting_for
     cluster.kill(2)

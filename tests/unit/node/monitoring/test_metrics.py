@@ -21,7 +21,7 @@ from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from scripts.docs.reference import node_metrics
-from tests.support.node.status_documents import FORMING, group, member, status
+from tests.support.node.status_documents import FORMING, group, member, router_status, status
 
 
 def make_metrics() -> NodeMetrics:
@@ -197,7 +197,7 @@ def test_only_shards_export_the_shard_metrics() -> None:
         )
         == 2
     )
-    router = {"service": "objects", "map_version": 1, "shards": {"4": 100}, "remaining_slots": 512}
+    router = router_status(map_version=1, shards={"4": 100}, remaining_slots=512)
     page = MetricsPage(status(groups=[{**unsharded, "name": "objects/4"}], routers=[router]))
     assert page("quorate_shard_objects", service="objects", shard="4") == 2
     assert page("quorate_shard_calls_total", service="objects", shard="4") == 5
@@ -231,7 +231,7 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     shard["frontend"] = {**shard["frontend"], "size_bytes": 9, "calls": 5, "moved_slots": 3}
     shard["frontend"] |= {"cross_shard_transactions": 2, "recovered_transactions": 1}
     shard["store"]["dead_letters"] = shard["frontend"]["failed_tasks"] = 1
-    router = {"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}
+    router = router_status(map_version=1, shards={"0": 3}, remaining_slots=0)
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
     router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
@@ -269,7 +269,7 @@ def test_prometheus_client_is_imported_lazily(module: str) -> None:
 @pytest.mark.parametrize("map_version", [0, 1])
 def test_eventual_statistics_are_exported_once_in_base_units(map_version: int) -> None:
     stats = {"eventual_lag_ms": 2500, "eventual_sync_bytes": 7}
-    router = {"service": "objects", "map_version": map_version, "shards": {}, "remaining_slots": 0, "frontend": stats}
+    router = router_status(map_version=map_version, shards={}, remaining_slots=0, frontend=stats)
     page = MetricsPage(status(routers=[router]))
     assert page("quorate_eventual_replication_lag_seconds", service="objects") == 2.5
     assert page("quorate_eventual_anti_entropy_sent_bytes_total", service="objects") == 7

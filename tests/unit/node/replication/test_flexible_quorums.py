@@ -111,7 +111,7 @@ def test_membership_cannot_change_with_fixed_quorum_sizes() -> None:
     cluster.pass_time(5.0)
     status = cluster.nodes[follower].status()
     assert status.state == "joining"
-    assert "has a different data directory: this cluster has fixed quorum sizes" in status.waiting_for
+    assert "has a different data directory: this cluster has fixed quorum sizes" in str(status.waiting_for)
     write(cluster, "/on")
     assert not cluster.nodes[leader].members.pending_groups()
     cluster.close()
