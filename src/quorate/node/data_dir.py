@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from quorate.consensus.api.records import RecoveredState
 from quorate.node.config.config import NodeConfig
@@ -31,6 +33,8 @@ from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import TornTail
 
 _log = logging.getLogger(__name__)
+
+FORMAT_RETRY_MS = 5_000
 
 _FORMAT_UPGRADED_MESSAGE = (
     "the data directory now uses format %d: releases of Quorate that do not support it will reject the directory"
@@ -221,3 +225,43 @@ def _resolve_protocols(
             f'protocol = "{format_protocols(stored)}"'
         )
     return configured | stored
+
+
+class FormatRecorder:
+    """Records a newer format in the data directory in the background, and calls `on_attempted` after each attempt."""
+
+    def __init__(
+        self,
+        data_dir: DataDirectory,
+        now_ms: Callable[[], int],
+        spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
+        on_attempted: Callable[[], None],
+    ) -> None:
+        self._data_dir = data_dir
+        self._now_ms = now_ms
+        self._spawn = spawn
+        self._on_attempted = on_attempted
+        self._requested = self._retry_ms = 0
+        self._is_stopped = False
+        self.task: asyncio.Task[None] | None = None
+        """The latest write, which must finish before the data directory is closed."""
+
+    def request(self, version: int) -> None:
+        """See `GroupHost.request_format`. `PeerTracker.tick` calls this periodically, which retries a failed write."""
+        self._requested = max(self._requested, version)
+        if self._requested <= self._data_dir.format() or self._is_stopped or self._now_ms() < self._retry_ms:
+            return
+        if self.task is None or self.task.done():
+            self.task = self._spawn(self._save(), "save-format")
+
+    async def _save(self) -> None:
+        try:
+            await self._data_dir.upgrade_format_async(self._requested)
+        except OSError as error:
+            self._retry_ms = self._now_ms() + FORMAT_RETRY_MS
+            _log.warning("cannot record format %d in the data directory, will retry: %s", self._requested, error)
+        self._on_attempted()
+
+    def stop(self) -> None:
+        """Start no further write."""
+        self._is_stopped = True

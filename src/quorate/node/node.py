@@ -51,7 +51,7 @@ from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.address import NO_ADDRESS
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
-from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
+from quorate.node.data_dir import DataDirectory, FormatRecorder, open_data_dir, schedule_quarantine
 from quorate.node.dispatcher import MessageDispatcher
 from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
 from quorate.node.host.environment import NodeEnvironment
@@ -93,7 +93,6 @@ _log = logging.getLogger(__name__)
 TICK_INTERVAL_S = 0.05
 LINK_UPDATE_INTERVAL_MS = 250
 SHUTDOWN_TRANSFER_TIMEOUT_MS = 800
-FORMAT_RETRY_MS = 5_000
 MAX_PEER_FRAME_BYTES = 256 << 20
 """Larger than the most that one flush can send to a peer, which is `limits.max_in_flight_bytes` plus one entry."""
 
@@ -150,8 +149,6 @@ class Node:
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._save_members_task: asyncio.Task[None] | None = None
-        self._save_format_task: asyncio.Task[None] | None = None
-        self._requested_format = self._format_retry_ms = 0
         self._serving = self.is_stopping = False
         self._next_link_update_ms = 0
         data_dir = self._data_dir = open_data_dir(environment.disk, config, seed_names, self._random_hex)
@@ -179,6 +176,7 @@ class Node:
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
         self._disk_tracker = DiskFullTracker(self._wal, self._links, self._groups, driver.schedule)
+        self.format_recorder = FormatRecorder(data_dir, self._now_ms, self.spawn, driver.schedule)
         self._host = _NodeGroupHost(self, data_dir, driver, outbox, self._disk_tracker, self._monitor, environment)
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
@@ -478,6 +476,7 @@ class Node:
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership, then close client connections, peer connections and the WAL."""
         self.is_stopping = True
+        self.format_recorder.stop()
         if self._backup_task is not None:
             self._backup_task.cancel()
         if self._serving and not self.failed.done():
@@ -493,7 +492,7 @@ class Node:
         await self.snapshotter.stop()
         await self._group_manager.stop()
         await self._driver.stop()
-        for save_task in (self._save_members_task, self._save_format_task):
+        for save_task in (self._save_members_task, self.format_recorder.task):
             if save_task is not None:
                 await asyncio.wait([save_task])
         if self.handshake.tls is not None:
@@ -611,26 +610,6 @@ class Node:
             if group.applied_index >= group.replica.status().last_index:
                 self._admission.recovered_members = None
                 self._notify_routers()
-
-    def request_format(self, version: int) -> None:
-        """See `GroupHost`. `PeerTracker.tick` calls this periodically, which retries a write that failed."""
-        self._requested_format = max(self._requested_format, version)
-        if (
-            self._requested_format <= self._data_dir.format()
-            or self.is_stopping
-            or self._now_ms() < self._format_retry_ms
-        ):
-            return
-        if self._save_format_task is None or self._save_format_task.done():
-            self._save_format_task = self.spawn(self._save_format(), "save-format")
-
-    async def _save_format(self) -> None:
-        try:
-            await self._data_dir.upgrade_format_async(self._requested_format)
-        except OSError as error:
-            self._format_retry_ms = self._now_ms() + FORMAT_RETRY_MS
-            _log.warning("cannot record format %d in the data directory, will retry: %s", self._requested_format, error)
-        self._driver.schedule()
 
     def start_leader_transfer(self, group_id: int, reason: str) -> None:
         """Start a leadership transfer that a service has requested (see `GroupHost.transfer_leadership`)."""
@@ -822,7 +801,7 @@ class _NodeGroupHost:
         self.transfer_leadership = node.start_leader_transfer
         self.on_diverged = node.quarantine_data
         self.format = data_dir.format
-        self.request_format = node.request_format
+        self.request_format = node.format_recorder.request
         self.record_format = data_dir.upgrade_format
         self.is_disk_full = disk_tracker.is_local_full
         self.rejects_writes = disk_tracker.rejects_writes
