@@ -384,9 +384,9 @@ def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:
 
 
 def describe_objects(store: ObjectsStore) -> object:
-    rows = {key: store.results.get(key) for key in store.results.keys(b"", None, 100)}
+    rows = {key: store.results.rows.get(key) for key in store.results.rows.keys(b"", None, 100)}
     responses = {key: msgspec.msgpack.decode(row[1], type=CachedResult) for key, row in rows.items() if row}
-    tasks = {key: task for key in store.tasks.keys(b"", None, 100) if (task := store.get_task(key))}
+    tasks = {key: task for key in store.tasks.rows.keys(b"", None, 100) if (task := store.tasks.get_pending(key))}
     decisions = [store.decisions.get(key) for key in store.decisions.table.keys(b"", None, 100)]
     two_phase = {
         "prepared": [(attempt.id, attempt.primary_slot, attempt.deadline_ms) for attempt in store.prepared],

@@ -12,6 +12,7 @@ _EXECUTOR: Final = "quorate.objects.worker.executor"
 _DELETION: Final = "quorate.services.objects.execution.deletion"
 _TRANSACTIONS: Final = "quorate.services.objects.transactions.executor"
 _ATTEMPT: Final = "quorate.services.objects.transactions.attempt"
+_RESULT_CACHE: Final = "quorate.services.objects.store.result_cache"
 _STORE: Final = "quorate.services.objects.store.store"
 _TABLE: Final = "quorate.services.common.table"
 
@@ -29,7 +30,7 @@ MUTANTS: Final = (
     _mutant(
         "commit_after_failed_dependency",
         "Serializability: a transaction commits although it read the writes of one that failed",
-        Change(_STORE, "expected = self.revision_of(expected)", "expected = 0 if row is None else row[0]"),
+        Change(_STORE, "expected = self.results.revision_of(expected)", "expected = 0 if row is None else row[0]"),
     ),
     _mutant(
         "compare_written_objects_alone",
@@ -64,31 +65,31 @@ MUTANTS: Final = (
     _mutant(
         "rerun_completed_requests",
         "At-most-once execution: a request that is retried after a lost response runs again",
-        Change(_STORE, "if results.get(key) is not None:", "if results.get(key) is not None and not key:"),
+        Change(_STORE, "if results.rows.get(key) is not None:", "if results.rows.get(key) is not None and not key:"),
         Change(
             _CALL_QUEUES,
-            "cached = self._store.results.get(queued.result_key)",
+            "cached = self._store.results.rows.get(queued.result_key)",
             "cached: tuple[int, bytes] | None = None",
         ),
         Change(
             _TRANSACTIONS,
-            "cached = self._store.results.get(txn.result_key)",
+            "cached = self._store.results.rows.get(txn.result_key)",
             "cached: tuple[int, bytes] | None = None",
         ),
     ),
     _mutant(
         "rerun_expired_requests",
         "At-most-once execution: a request id is accepted although its stored result may have expired",
-        Change(_STORE, "return result_key >= self._horizon_key", "return True"),
+        Change(_RESULT_CACHE, "return result_key >= self._horizon_key", "return True"),
     ),
     _mutant(
         "restore_loses_request_results",
         "At-most-once execution: restoring a snapshot loses the stored results of earlier requests",
         Change(
             _STORE,
-            "self.renewals = tables[5:]\n",
-            """self.renewals = tables[5:]
-        self.results, self.opaque_index = Table(), Table()
+            "results.renewals = tables[5:]\n",
+            """results.renewals = tables[5:]
+        results.rows, results.opaque_index = Table(), Table()
 """,
         ),
     ),
@@ -118,7 +119,7 @@ MUTANTS: Final = (
         Change(
             _STORE,
             """        for task_id in commit.completed_tasks:
-            self._remove_task(task_id.encode())
+            self.tasks.remove(task_id.encode())
 """,
             "",
         ),

@@ -17,6 +17,8 @@ _LISTING: Final = "quorate.services.objects.routing.listing"
 _LOCKS: Final = "quorate.services.objects.store.locks"
 _READS: Final = "quorate.services.objects.execution.read_only_calls"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
+_OWNERSHIP: Final = "quorate.services.objects.store.ownership"
+_TASK_TABLE: Final = "quorate.services.objects.store.task_table"
 _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
 
@@ -104,7 +106,7 @@ MUTANTS: Final = (
     _mutant(
         "release_keeps_slots",
         "One owner: the source keeps serving the slots that it has released",
-        Change(_STORE, "ownership.set_state(move.start, move.end, SlotState.NOT_OWNED)", "pass"),
+        Change(_OWNERSHIP, "self.set_state(move.start, move.end, SlotState.NOT_OWNED)", "pass"),
     ),
     _mutant(
         "release_ignores_locks",
@@ -123,7 +125,7 @@ MUTANTS: Final = (
     _mutant(
         "tasks_stay_behind",
         "Tasks run: scheduled tasks do not move with their slot",
-        Change(_STORE, "self.import_tasks(part.tasks)", "pass"),
+        Change(_STORE, "self.tasks.adopt(part.tasks)", "pass"),
     ),
     _mutant(
         "adopt_keeps_lower_revision",
@@ -154,6 +156,6 @@ MUTANTS: Final = (
     _mutant(
         "slot_move_drops_dead_letters",
         "Dead letters are kept: a slot moves with its pending tasks only",
-        Change(_STORE, "if (task := self.find_task(key)) and start", "if (task := self.get_task(key)) and start"),
+        Change(_TASK_TABLE, "if (task := self.find(key)) and start", "if (task := self.get_pending(key)) and start"),
     ),
 )

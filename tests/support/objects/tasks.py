@@ -71,6 +71,6 @@ class ThreeShards(Cluster):
         stores = [self.replica(shard).store for shard in range(3)]
         self.wait_until(
             lambda: (
-                not any(store.has_active_tasks() or store.prepared or store.decisions.committed(1) for store in stores)
+                not any(store.tasks.has_active() or store.prepared or store.decisions.committed(1) for store in stores)
             )
         )

@@ -155,7 +155,7 @@ def test_request_to_an_unlisted_host_becomes_a_dead_letter() -> None:
     cluster.sleep(5)
     [request] = cluster.requests
     assert decode_headers(request.headers) == {"Authorization": Secret("key"), "idempotency-key": "mine"}
-    table = cluster.shard(0).store.tasks
+    table = cluster.shard(0).store.tasks.rows
     [row] = [table.get(key) for key in table.keys(b"", None, 9)]
     assert row is not None
     failure = msgspec.msgpack.decode(row[1], type=StoredTask).failure

@@ -155,10 +155,13 @@ class ShardFrontend:
         Such a request has to pass `check_admission` first. An invalid id may raise `ValueError`.
         """
         store = self.store
-        if not len(store.opaque_index) or opaque_key_bytes(store) < self.context.settings.idempotency_cache_bytes:
+        if (
+            not len(store.results.opaque_index)
+            or opaque_key_bytes(store) < self.context.settings.idempotency_cache_bytes
+        ):
             return False
         key = make_result_key(request_id)
-        return key >= OPAQUE_PREFIX and store.results.get(key) is None
+        return key >= OPAQUE_PREFIX and store.results.rows.get(key) is None
 
     async def check_admission(self, request_id: str, timeout_s: float) -> RequestResult | None:
         """Return the error for an opaque id that cannot be accepted, or None.
@@ -327,7 +330,7 @@ class ShardFrontend:
         """Return None, because the router's browser covers all shards."""
 
     def is_idle(self) -> bool:
-        has_requests = self.store.has_active_tasks() or self.call_queues.pending_count() or self._forwarded
+        has_requests = self.store.tasks.has_active() or self.call_queues.pending_count() or self._forwarded
         return not has_requests and self.participant.is_idle() and self.resolver.is_idle() and not self.mover.is_active
 
     def stats(self) -> dict[str, int]:

@@ -54,7 +54,7 @@ def test_named_call_that_runs_during_the_first_reshard_takes_effect_once() -> No
     cluster.sleep(1.5)
     store = cluster.shard(cluster.leader).store
     cluster.schedule(*[Task(TaskSpec(0, "/cell/apples/add", b'{"n": 1, "takes_s": 0.8}', name=name)) for name in "abc"])
-    key = store.tasks.keys(b"", None, 3)[-1]
+    key = store.tasks.rows.keys(b"", None, 3)[-1]
     cluster.start_reshard(2)
     cluster.wait_until(lambda: store.is_marked(key))
     cluster.wait_until(lambda: cluster.is_resharded(2) and not list_tasks(cluster))

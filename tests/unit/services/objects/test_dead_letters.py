@@ -45,8 +45,8 @@ def test_dead_letter_survives_a_snapshot_and_uses_the_quota_but_cannot_run() -> 
     for chunk in original.snapshot():
         loader.feed(chunk)
     loader.finish()
-    assert store.find_task(TASK_ID.encode()) == original.find_task(TASK_ID.encode()) is not None
-    assert (store.stats()["dead_letters"], store.has_active_tasks(), store.due_tasks(100, 10)) == (1, False, [])
+    assert store.tasks.find(TASK_ID.encode()) == original.tasks.find(TASK_ID.encode()) is not None
+    assert (store.stats()["dead_letters"], store.tasks.has_active(), store.tasks.due(100, 10)) == (1, False, [])
     assert Quota(store, 1).is_exhausted()
     assert isinstance(apply(store, Commit((), completed_tasks=(TASK_ID,))), Aborted)
 
@@ -66,9 +66,9 @@ def test_obsolete_dead_letter_cannot_be_retried(command: Command) -> None:
 def test_retry_does_not_start_a_timer_early() -> None:
     store = store_with_dead_letter()
     apply(store, Commit((), tasks=(TIMER,)))
-    [key] = store.due_tasks(9, 10)
+    [key] = store.tasks.due(9, 10)
     assert isinstance(apply(store, RetryTask(key.decode())), int)
-    assert store.due_tasks(8, 10) == []
+    assert store.tasks.due(8, 10) == []
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ TIMER = Task(TaskSpec(NOW_MS, "/stock/apples/rot", b"{}", is_timer=True), APPLES
 
 
 def pending_tasks(store: ObjectsStore) -> list[bytes]:
-    return [key for key in store.tasks.keys(b"", None, len(store.tasks)) if store.has_task(key)]
+    return [key for key in store.tasks.rows.keys(b"", None, len(store.tasks)) if store.tasks.is_pending(key)]
 
 
 @pytest.mark.parametrize(
@@ -51,14 +51,14 @@ def test_many_tasks_are_cancelled_immediately_and_removed_incrementally(monkeypa
     apply(store, Sweep(0), Commit((), tasks=(TIMER,) * 11), DELETE_APPLES)
     store = restore_store([*store.snapshot()])
     assert (len(store.tasks), pending_tasks(store)) == (7, [])
-    [key] = store.due_tasks(NOW_MS, 1)
+    [key] = store.tasks.due(NOW_MS, 1)
     assert apply(store, Commit((), ((APPLES, b"blank"),), completed_tasks=(key.decode(),))) == [
         Aborted(AbortReason.TASK_NOT_PENDING, key)
     ]
     apply(store, Commit((), ((APPLES, b"new"),), tasks=(TIMER,)))
     while store.needs_sweep(0):
         apply(store, Sweep(0))
-    assert (len(store.tasks), len(pending_tasks(store)), len(store.deletions)) == (1, 1, 0)
+    assert (len(store.tasks), len(pending_tasks(store)), len(store.tasks.deletions)) == (1, 1, 0)
 
 
 class Alarm(quorate.Object):

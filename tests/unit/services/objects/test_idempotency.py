@@ -49,7 +49,7 @@ def test_opaque_key_outlives_the_window_of_timestamped_keys(key: str) -> None:
     store = restore_store([*store.snapshot()])
     assert apply(store, commit, at_ms=NOW_MS + MAX_CLOCK_SKEW_MS) != [2]
     apply(store, Sweep(NOW_MS + 1), at_ms=NOW_MS + MAX_CLOCK_SKEW_MS + 1)
-    assert (len(store.results), len(store.opaque_index), store.opaque_bytes) == (0, 0, 0)
+    assert (len(store.results), len(store.results.opaque_index), store.results.opaque_bytes) == (0, 0, 0)
 
 
 def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> None:

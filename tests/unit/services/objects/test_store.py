@@ -9,7 +9,7 @@ import pytest
 
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
-from quorate.services.objects.store import store as store_module
+from quorate.services.objects.store import result_cache
 from quorate.services.objects.store.commands import Commit, Postpone, Task, object_key
 from quorate.services.objects.store.snapshot import FORMAT_VERSION
 from quorate.services.objects.store.store import (
@@ -25,9 +25,9 @@ from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, re
 
 def state_of(store: ObjectsStore) -> list[object]:
     """Return the store's whole state in a canonical order."""
-    tables = (store.objects, store.results, store.tasks)
+    tables = (store.objects, store.results.rows, store.tasks.rows)
     rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in tables]
-    return [store.revision, store.time_ms, store.horizon_ms, rows, store.due_tasks(NOW_MS * 2, 10_000)]
+    return [store.revision, store.time_ms, store.results.horizon_ms, rows, store.tasks.due(NOW_MS * 2, 10_000)]
 
 
 def test_commit_applies_only_if_its_read_set_is_unchanged() -> None:
@@ -56,7 +56,7 @@ def test_duplicate_and_expired_requests_are_aborted() -> None:
 
 
 def test_result_limit_expires_request_ids_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "MAX_RESULTS", 3)
+    monkeypatch.setattr(result_cache, "MAX_RESULTS", 3)
     store = ObjectsStore()
     for number in range(6):
         apply(store, Commit((), (), ((result_key(NOW_MS + number, number), b""),)), at_ms=NOW_MS + 10)
@@ -67,7 +67,7 @@ def test_result_limit_expires_request_ids_early(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_client_with_a_fast_clock_does_not_lock_out_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "MAX_RESULTS", 20)
+    monkeypatch.setattr(result_cache, "MAX_RESULTS", 20)
     store = ObjectsStore()
     for number in range(50):
         for issued_ms in (NOW_MS + 3_600_000, NOW_MS + number):
@@ -82,10 +82,13 @@ def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> Non
     unnamed = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}"))
     old, new = (Task(TaskSpec(NOW_MS + at, "/stock/apples/rot", b"{}", name="rot"), APPLES) for at in (9, 1))
     apply(store, Commit((), tasks=(unnamed, old)), Commit((), tasks=(new,)))
-    assert store.due_tasks(NOW_MS, 9) == []
-    due = [key.decode() for key in store.due_tasks(NOW_MS + 100, 9)]
-    assert [store.tasks.get(key.encode()) is not None for key in due] == [True, True]
-    assert [task and task.spec.due_ms - NOW_MS for key in due for task in [store.get_task(key.encode())]] == [1, 5]
+    assert store.tasks.due(NOW_MS, 9) == []
+    due = [key.decode() for key in store.tasks.due(NOW_MS + 100, 9)]
+    assert [store.tasks.rows.get(key.encode()) is not None for key in due] == [True, True]
+    assert [task and task.spec.due_ms - NOW_MS for key in due for task in [store.tasks.get_pending(key.encode())]] == [
+        1,
+        5,
+    ]
     completion = Commit((), ((APPLES, b"rotten"),), completed_tasks=(due[0],))
     assert apply(store, completion, completion) == [3, Aborted(AbortReason.TASK_NOT_PENDING, due[0].encode())]
     assert apply(store, Postpone(due[1], NOW_MS + 50), Postpone(due[0], NOW_MS)) == [
@@ -97,8 +100,8 @@ def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> Non
     cancellation = Task(TaskSpec(0, "", b"", name="rot"), APPLES)
     apply(store, Commit((), tasks=(rescheduled,)), Commit((), tasks=(cancellation, cancellation)))
     assert len(store.tasks) == 1
-    task = store.get_task(due[1].encode())
-    assert task is not None and (task.attempts, store.due_tasks(NOW_MS + 49, 9)) == (1, [])
+    task = store.tasks.get_pending(due[1].encode())
+    assert task is not None and (task.attempts, store.tasks.due(NOW_MS + 49, 9)) == (1, [])
 
 
 def test_invalid_command_is_aborted() -> None:
@@ -117,7 +120,7 @@ def random_commit(random: Random, store: ObjectsStore) -> Commit:
         Task(TaskSpec(NOW_MS + random.randrange(99), "/", b"", name=random.choice(["", "a", "b"])), keys[0])
         for _ in range(random.randrange(3))
     )
-    due = store.due_tasks(NOW_MS + random.randrange(99), 1)
+    due = store.tasks.due(NOW_MS + random.randrange(99), 1)
     return Commit(reads, states, ((request_key, b"told"),), tasks, tuple(key.decode() for key in due))
 
 
@@ -125,7 +128,7 @@ def random_commit(random: Random, store: ObjectsStore) -> Commit:
 def test_snapshot_captures_the_state_at_its_start(seed: int) -> None:
     random = Random(seed)
     store = ObjectsStore()
-    for table in (store.objects, store.results, store.tasks):
+    for table in (store.objects, store.results.rows, store.tasks.rows):
         table.chunk_rows = 5
     apply(store, Commit(()))
     for step in range(200):
@@ -160,9 +163,9 @@ def test_tasks_are_indexed_while_snapshot_chunks_are_loaded(monkeypatch: pytest.
     with monkeypatch.context() as patched:
         patched.setattr(TaskIndex, "add", None)
         loader.finish()
-    assert len(other.due_tasks(NOW_MS, 100)) == 9
+    assert len(other.tasks.due(NOW_MS, 100)) == 9
     apply(other, Commit((), tasks=(Task(TaskSpec(0, "", b"", name="3"), b"o"),)))
-    assert len(other.due_tasks(NOW_MS, 100)) == 8
+    assert len(other.tasks.due(NOW_MS, 100)) == 8
 
 
 def test_snapshot_with_a_missing_chunk_is_rejected() -> None:

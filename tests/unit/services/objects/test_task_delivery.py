@@ -53,7 +53,9 @@ def test_tasks_for_an_unreachable_shard_neither_count_attempts_nor_delay_others(
     cluster.wait_until(lambda: len(store.tasks) == count, timeout_s=3)
     assert cluster.count(2) == 1
     cluster.sleep(3)
-    assert {task.attempts for key in store.tasks.keys(b"", None, count) if (task := store.get_task(key))} == {0}
+    assert {
+        task.attempts for key in store.tasks.rows.keys(b"", None, count) if (task := store.tasks.get_pending(key))
+    } == {0}
     assert len(store.tasks) == count
 
 

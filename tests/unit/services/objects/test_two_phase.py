@@ -170,7 +170,7 @@ def test_task_cannot_complete_while_its_name_or_its_owners_deletion_is_locked() 
     store = sharded_stores()[0]
     timer = Task(TaskSpec(NOW_MS, "https://example.com/", b"", name="remind", is_timer=True), A)
     apply(store, Commit((), tasks=(timer,)))
-    completion = Commit((), completed_tasks=(store.tasks.keys(b"", None, 1)[0].decode(),))
+    completion = Commit((), completed_tasks=(store.tasks.rows.keys(b"", None, 1)[0].decode(),))
     for number, part in enumerate([Commit((), tasks=(timer,)), Commit((), deleted=(A,))]):
         attempt = attempt_at(B, b"%d" % number)
         assert reasons(store, Prepare(attempt, part), completion) == [None, AbortReason.LOCKED]
@@ -182,20 +182,20 @@ def test_task_cannot_complete_while_its_name_or_its_owners_deletion_is_locked() 
 def test_task_from_before_the_first_reshard_gets_a_marker_and_both_rows_move() -> None:
     source, target = ObjectsStore(), sharded_stores()[1]
     apply(source, Commit((), tasks=(named_call(name_on(0), B),)))
-    [old_id] = source.tasks.keys(b"", None, 9)
+    [old_id] = source.tasks.rows.keys(b"", None, 9)
     source.ownership.set_state(*slot_range(1), SlotState.DRAINING)
     assert not source.can_release(*slot_range(1))
     apply(source, Sweep(0))
-    assert source.can_release(*slot_range(1)) and source.has_task(old_id)
+    assert source.can_release(*slot_range(1)) and source.tasks.is_pending(old_id)
     without_claim = Commit(((B, 0),), ((B, b"new"),), completed_tasks=(old_id.decode(),))
     assert reasons(source, without_claim) == [AbortReason.TASK_NOT_PENDING]
     source.ownership.set_state(*slot_range(1), SlotState.NOT_OWNED)
-    keys = source.tasks.keys(b"", None, 9)
-    rows = source.export_tasks(keys, *slot_range(1))
+    keys = source.tasks.rows.keys(b"", None, 9)
+    rows = source.tasks.export_slots(keys, *slot_range(1))
     assert reasons(source, Postpone(rows[0][0].decode(), 0)) == [AbortReason.WRONG_SHARD]
-    target.import_tasks(rows + rows)
+    target.tasks.adopt(rows + rows)
     target.revision = source.revision
-    source.purge_tasks(keys, *slot_range(1))
+    source.tasks.purge(keys, *slot_range(1))
     assert len(source.tasks) == len(target.tasks) == 1
     claim = Prepare(attempt_at(A), Commit((), tasks=(marker_of(named_call(name_on(0), B), TaskRole.CLAIM),)))
     assert reasons(restore_store([*target.snapshot()]), claim) == [None]
@@ -250,8 +250,8 @@ class Model:
         """Complete a named call, which must be pending in the model."""
         name = self.random.choice(self.NAMES)
         store = self.stores[shard_of(key_slot(name))]
-        key = store.find_replaced_task(named_call(name, A))
-        if key is None or (task := store.get_task(key)) is None:
+        key = store.tasks.find_replaced(named_call(name, A))
+        if key is None or (task := store.tasks.get_pending(key)) is None:
             return
         yield
         commit = Commit((), tasks=(marker_of(task, TaskRole.CLAIM),), completed_tasks=(key.decode(),))
@@ -332,11 +332,11 @@ class Model:
 
     def pending_call(self, name: str) -> tuple[bytes, bytes] | None:
         store = self.stores[shard_of(key_slot(name))]
-        task = store.get_task(store.find_replaced_task(named_call(name, A)) or b"")
+        task = store.tasks.get_pending(store.tasks.find_replaced(named_call(name, A)) or b"")
         if task is None:
             return None
         marker = marker_of(task)
-        has_marker = self.stores[shard_of(task_slot(marker))].find_replaced_task(marker) is not None
+        has_marker = self.stores[shard_of(task_slot(marker))].tasks.find_replaced(marker) is not None
         return (marker.origin, task.spec.body) if has_marker else None
 
 

@@ -232,9 +232,9 @@ def _row_slots(store: ObjectsStore) -> Iterator[tuple[str, int | None]]:
     """Yield a description and the slot of every object, cached result and task."""
     for key, _ in _rows(store.objects):
         yield "an object", object_slot(key)
-    for _, data in _rows(store.results):
+    for _, data in _rows(store.results.rows):
         yield "a result", msgspec.msgpack.decode(data, type=CachedResult).slot
-    for _, data in _rows(store.tasks):
+    for _, data in _rows(store.tasks.rows):
         yield "a task", task_slot(msgspec.msgpack.decode(data, type=Task))
 
 

@@ -471,18 +471,18 @@ class CallQueues:
         """Respond and return True if the call has already taken effect or can no longer do so."""
         if queued.task_id:
             # If the first reshard has marked the task, the scheduler starts it again through `task_delivery`.
-            if not self._store.has_task(queued.task_id) or self._store.is_marked(queued.task_id):
+            if not self._store.tasks.is_pending(queued.task_id) or self._store.is_marked(queued.task_id):
                 self._respond(queued, RequestResult())
                 return True
             return False
-        cached = self._store.results.get(queued.result_key)
+        cached = self._store.results.rows.get(queued.result_key)
         if cached is not None:
             token, fingerprint = (
                 session_token(self._store, self._group),
                 request_fingerprint(queued.target, queued.call),
             )
             self._respond(queued, replay_cached_result(cached[1], token, fingerprint, queued.call.caller))
-        elif not self._store.is_in_window(queued.result_key):
+        elif not self._store.results.is_in_window(queued.result_key):
             self._respond(queued, too_old(self._store, self._group.wall_ms()))
         else:
             return False
@@ -566,7 +566,9 @@ class CallQueues:
     def _is_new(self, queued: QueuedCall) -> bool:
         """Return whether the call is known not to have been committed before, for example by an earlier leader."""
         key = queued.result_key
-        return bool(queued.task_id) or (self._store.results.get(key) is None and self._store.is_in_window(key))
+        return bool(queued.task_id) or (
+            self._store.results.rows.get(key) is None and self._store.results.is_in_window(key)
+        )
 
     def on_commit_applied(self, batch: _Batch, result: ApplyResult) -> None:
         """Respond to the callers if the store accepted the batch's commit, and otherwise retry the batch."""

@@ -58,10 +58,10 @@ async def delete_object(
             while True:
                 if not store.ownership.owns(slot):
                     return wrong_shard(in_doubt)
-                cached = store.results.get(result_key)
+                cached = store.results.rows.get(result_key)
                 if cached is not None:
                     return replay_cached_result(cached[1], session_token(store, group), fingerprint, call.caller)
-                if not store.is_in_window(result_key):
+                if not store.results.is_in_window(result_key):
                     return outcome_unknown() if in_doubt else too_old(store, group.wall_ms())
                 if group.leadership.leader is None:
                     # A command submitted now could be executed after its caller has timed out.

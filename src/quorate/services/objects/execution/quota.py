@@ -20,7 +20,11 @@ ROW_OVERHEAD_BYTES: Final = 300
 
 def opaque_key_bytes(store: ObjectsStore) -> int:
     """Return the memory that the cached results of opaque idempotency keys use. Each key has a row in two tables."""
-    return ROW_OVERHEAD_BYTES * len(store.opaque_index) + 2 * store.opaque_index.key_bytes + store.opaque_bytes
+    return (
+        ROW_OVERHEAD_BYTES * len(store.results.opaque_index)
+        + 2 * store.results.opaque_index.key_bytes
+        + store.results.opaque_bytes
+    )
 
 
 class Quota:
@@ -34,7 +38,7 @@ class Quota:
 
     def used_bytes(self) -> int:
         store = self._store
-        return _table_bytes(store.objects) + _table_bytes(store.tasks) + store.prepared.table.size_bytes
+        return _table_bytes(store.objects) + _table_bytes(store.tasks.rows) + store.prepared.table.size_bytes
 
     def is_exhausted(self) -> bool:
         return self.used_bytes() + self.other_shards_bytes >= self._quota_bytes
@@ -47,7 +51,7 @@ class Quota:
         """Return whether the quota is exhausted and the commit would add more bytes than it frees."""
         if not self.is_exhausted():
             return False
-        objects, tasks = self._store.objects, self._store.tasks
+        objects, tasks = self._store.objects, self._store.tasks.rows
         added_bytes = sum(
             [ROW_OVERHEAD_BYTES + len(key) + len(state) for key, state in commit.writes if state is not None]
         )
@@ -56,7 +60,7 @@ class Quota:
         )
         freed_bytes = sum([_row_bytes(objects, key) for key, _ in commit.writes])
         removed_tasks = {task.encode() for task in commit.completed_tasks} | {
-            self._store.find_replaced_task(task) for task in commit.tasks
+            self._store.tasks.find_replaced(task) for task in commit.tasks
         }
         freed_bytes += sum([_row_bytes(tasks, key) for key in removed_tasks if key is not None])
         return added_bytes > freed_bytes

@@ -73,4 +73,4 @@ class SpeculativeState:
         return None
 
     def _revision_of(self, read_version: ReadVersion) -> int:
-        return self._store.revision_of(read_version) if isinstance(read_version, bytes) else -1
+        return self._store.results.revision_of(read_version) if isinstance(read_version, bytes) else -1

@@ -33,7 +33,7 @@ class Sweeper:
         if self._is_in_flight or not self._is_leader():
             return
         store, wall_ms = self._store, self._group.wall_ms()
-        ahead_ms = store.time_ms - store.evicted.next_free_ms(wall_ms)
+        ahead_ms = store.time_ms - store.results.evicted.next_free_ms(wall_ms)
         sets_time = ahead_ms > MAX_AHEAD_MS or (store.log_time_ms > wall_ms and ahead_ms < -MAX_BEHIND_MS)
         expire_before_ms = wall_ms - self._retention_ms
         if sets_time or store.needs_sweep(expire_before_ms):

@@ -113,17 +113,19 @@ class SlotIndex:
         for move in moves:
             self._is_moving[move.start : move.end] = b"\1" * (move.end - move.start)
         self._objects: Final = _TableIndex(store.objects, self._is_moving, lambda key, _: object_slot(key))
-        self._results: Final = _TableIndex(store.results, self._is_moving, lambda _, data: cached_result_slot(data))
-        self._tasks: Final = _TableIndex(store.tasks, self._is_moving, lambda _, data: task_row_slot(data))
+        self._results: Final = _TableIndex(
+            store.results.rows, self._is_moving, lambda _, data: cached_result_slot(data)
+        )
+        self._tasks: Final = _TableIndex(store.tasks.rows, self._is_moving, lambda _, data: task_row_slot(data))
         self._decisions: Final = _TableIndex(
             store.decisions.table, self._is_moving, lambda _, data: decision_row_slot(data)
         )
         self._tables: Final = self._objects, self._results, self._tasks, self._decisions
         """In the order of the fields of `Adopt` and `Purge`."""
         self._stored_ms: Final = Table()
-        """Maps the key of each opaque result to its time in `ObjectsStore.opaque_index`, in place of a revision."""
+        """Maps the key of each opaque result to its time in `ResultCache.opaque_index`, in place of a revision."""
         self._scans: Final = [table.scan for table in self._tables]
-        self._scans.append(_TableScan(store.opaque_index, self._on_opaque_change))
+        self._scans.append(_TableScan(store.results.opaque_index, self._on_opaque_change))
         self._copied_counts: Final[dict[ShardId, int]] = {}
         """How many of the results without a slot each target has received."""
         self.is_built = False
@@ -185,7 +187,7 @@ class SlotIndex:
             size_bytes = 0
             while position < len(keys) and size_bytes < PART_BYTES // self._store.move_size_divisor:
                 key, position = keys[position], position + 1
-                row = self._store.results.get(key)
+                row = self._store.results.rows.get(key)
                 size_bytes += _row_bytes(key, b"" if row is None else row[1])
                 if row is not None and cached_result_slot(row[1]) is None:
                     rows.append((key, *row))
@@ -196,7 +198,7 @@ class SlotIndex:
         """Yield the commands that transfer released slots. The target must apply each before the next is requested."""
         yield from self.shared_parts(move)
         for (objects, results, tasks, decisions), is_last in self._pages(move):
-            tasks = self._store.export_tasks([key for key, _, _ in tasks], move.start, move.end)
+            tasks = self._store.tasks.export_slots([key for key, _, _ in tasks], move.start, move.end)
             source = self._store.source_state() if is_last else None
             yield Adopt(move, objects, results, tasks, decisions, self._retention_starts(results), source)
 
@@ -225,7 +227,7 @@ class SlotIndex:
         times = {}
         for key, _, _ in results:
             if key >= OPAQUE_PREFIX:
-                row, renewal = self._stored_ms.get(key), self._store.renewals.get(key)
+                row, renewal = self._stored_ms.get(key), self._store.results.renewals.get(key)
                 assert row is not None
                 times[key] = max(row[0], 0 if renewal is None else key_timestamp_ms(renewal[1]))
         return times

@@ -299,7 +299,7 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     tasks: list[bytes] = []
     decisions: list[bytes] = []
     stored_ms: dict[bytes, _Counter] = {}
-    """For each opaque key in `results`, its time in `ObjectsStore.opaque_index`."""
+    """For each opaque key in `results`, its time in `ResultCache.opaque_index`."""
     is_last: bool = False
     """Whether no row is left, which ends the move on the source."""
 

@@ -67,7 +67,23 @@ class Ownership:
         self.owns_all = self.slot_count == SLOT_COUNT
         self.is_sharded = not self.owns_all or SlotState.DRAINING in self._states
 
-    def stop_draining(self) -> None:
+    def drain(self, move: SlotMove) -> None:
+        """Make the slots of a move the only draining ones."""
+        self._stop_draining()
+        self.set_state(move.start, move.end, SlotState.DRAINING)
+
+    def release(self, move: SlotMove) -> None:
+        """Give up the slots of a move, on its source."""
+        self._stop_draining()
+        self.set_state(move.start, move.end, SlotState.NOT_OWNED)
+        self.version, self.released = move.version, move
+
+    def adopt(self, move: SlotMove) -> None:
+        """Take over the slots of a move, on its target."""
+        self.set_state(move.start, move.end, SlotState.OWNED)
+        self.version = move.version
+
+    def _stop_draining(self) -> None:
         """Grant locks in all owned slots again."""
         for start, end, state in self.ranges():
             if state is SlotState.DRAINING:

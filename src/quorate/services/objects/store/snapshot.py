@@ -19,7 +19,7 @@ TABLE_COUNT: Final = 8
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
     """The first chunk of a snapshot of the objects store, with its scalar state and the size of each table.
 
-    The fields without a docstring are copies of the `ObjectsStore` attributes of the same name.
+    The fields without a docstring are copies of the `ObjectsStore` and `ResultCache` attributes of the same name.
     """
 
     format_version: int

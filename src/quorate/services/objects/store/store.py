@@ -5,16 +5,13 @@ revisions that it read. The store applies the commit only if those revisions are
 cannot overwrite each other. Each commit increments the store's revision, which becomes the revision of the objects that
 it writes.
 
-The state consists of the slots that the shard owns (`Ownership`) and eight tables:
+The state consists of:
 
-- `objects` maps a class and key to the object's state.
-- `results` maps a request id to its cached result. A result with a timestamped id is kept for a minute, and a request
-  with an older id is rejected. No request can therefore take effect twice, although results are evicted.
-- `tasks` maps a task id to a scheduled task or a dead letter (see `task_index`).
-- `deletions` lists deleted objects that had too many tasks to remove in one command. Those tasks count as cancelled.
-- `opaque_index` orders the opaque request ids in `results` by commit time. Only a `Sweep` deletes their results.
-- `prepared` and `decisions` hold the state of cross-shard transactions, which `two_phase` describes.
-- `renewals` extends the retention of opaque request ids that two shards have used, which `slot_moves` describes.
+- `objects`, which maps a class and key to the object's state;
+- `results`, the cached results that make retries safe (`result_cache`);
+- `tasks`, the scheduled tasks and dead letters (`task_table`);
+- `prepared` and `decisions`, the state of cross-shard transactions (`two_phase`);
+- `ownership`, the slots that the shard owns (`ownership` and `slot_moves`).
 
 The store's time follows the log's timestamps, which never decrease. If a leader with a fast clock has advanced them, a
 later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains why that is safe.
@@ -23,7 +20,7 @@ later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 from zlib import crc32
@@ -33,11 +30,9 @@ import msgspec
 from quorate.common.runtime import format_version
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
-from quorate.services.common.table import Rows, Table
+from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import (
-    CHECKSUM_BYTES,
     OPAQUE_PREFIX,
-    TIMESTAMP_BYTES,
     Adopt,
     Attempt,
     CancelTask,
@@ -60,14 +55,13 @@ from quorate.services.objects.store.commands import (
     Task,
     TaskCommand,
     TaskRole,
-    key_timestamp_ms,
     object_slot,
     time_prefix,
 )
-from quorate.services.objects.store.evicted_ranges import EvictedRanges
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.ownership import Ownership, SlotState
-from quorate.services.objects.store.slot_moves import cached_result_slot, is_valid, merge_results
+from quorate.services.objects.store.result_cache import EvictedRanges, ResultCache
+from quorate.services.objects.store.slot_moves import is_valid
 from quorate.services.objects.store.snapshot import (
     FORMAT_VERSION,
     SnapshotHeader,
@@ -75,17 +69,14 @@ from quorate.services.objects.store.snapshot import (
     SnapshotWriter,
 )
 from quorate.services.objects.store.task_index import (
-    TaskIndex,
-    creation_revision,
-    due_key,
     is_dead_letter,
     marker_of,
-    owner_of,
     place_tasks,
     slots_of,
     task_key,
     task_slot,
 )
+from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decision, Decisions, PreparedTransactions
 
 MAX_STATE_BYTES: Final = 1 << 20
@@ -99,9 +90,6 @@ STRICT_CLOCK_SKEW_MS: Final = 5_000
 """Replaces `MAX_CLOCK_SKEW_MS` while the result cache is at least half full. The oldest results are evicted first, and
 ids as old as theirs are rejected. If future timestamps could fill the cache, every current id would be rejected.
 """
-MAX_RESULTS: Final = 500_000
-MAX_RESULTS_BYTES: Final = 256 << 20
-"""Above either limit, the oldest results are evicted early and their request ids are rejected."""
 MAX_ABORT_RECORDS: Final = 50_000
 """Above this number, `clock_ms` advances to expire the oldest. It stands still after a leader with a fast clock,
 so the records would otherwise accumulate until the correct time has caught up.
@@ -161,20 +149,9 @@ class ObjectsStore:
         self.time_ms = 0
         self.clock_ms = 0
         """The time against which attempts' deadlines are checked. Unlike `time_ms`, it never decreases."""
-        self.horizon_ms = 0
-        """Requests with earlier timestamps are rejected, and their results may be evicted."""
-        self._horizon_key = time_prefix(0)
-        """The smallest result key that a request at or after the horizon can have."""
         self.objects = Table()
-        self.results = Table()
-        self.tasks = Table()
-        self.deletions = Table()
-        self.opaque_index = Table()
-        self.renewals = Table()
-        """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index`."""
-        self.opaque_bytes = 0
-        """Total size of the results with opaque ids."""
-        self.evicted = EvictedRanges()
+        self.results = ResultCache()
+        self.tasks = TaskTable()
         self.outbound_paused = False
         """Set by a restore. No outbound HTTP request is sent until an `EnableOutbound`."""
         self.outbound_resumed = False
@@ -182,8 +159,6 @@ class ObjectsStore:
         self.locks: Final = LockTable()
         self.prepared = PreparedTransactions(self.locks, Table())
         self.decisions = Decisions()
-        self._task_index = TaskIndex()
-        """An index over `tasks`."""
         self._decode = msgspec.msgpack.Decoder(Command).decode
 
     @property
@@ -199,11 +174,11 @@ class ObjectsStore:
         """
         if time_ms != self.log_time_ms:
             self.log_time_ms = time_ms
-            self.time_ms = self.evicted.next_free_ms(time_ms)
-            self._raise_horizon(time_ms - RESULT_RETENTION_MS)
+            self.time_ms = self.results.evicted.next_free_ms(time_ms)
+            self.results.raise_horizon(time_ms - RESULT_RETENTION_MS)
             self.clock_ms = max(self.clock_ms, time_ms)
         future_limit_key = self._future_limit_key()
-        count_before = len(self.results)
+        count_before = len(self.results.rows)
         outcomes: list[ApplyResult] = []
         for data in commands:
             try:
@@ -231,12 +206,12 @@ class ObjectsStore:
         if self.decisions:
             self.clock_ms = max(self.clock_ms, self.decisions.clock_to_limit_aborts_ms(MAX_ABORT_RECORDS))
             self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))
-        self._evict_results(EVICTION_BATCH_SIZE + 2 * max(len(self.results) - count_before, 0))
+        self.results.evict(EVICTION_BATCH_SIZE + 2 * max(len(self.results.rows) - count_before, 0))
         return outcomes
 
     def _future_limit_key(self) -> bytes:
         """Return the first result key whose timestamp is too far in the future to be accepted."""
-        return time_prefix(self.time_ms + (STRICT_CLOCK_SKEW_MS if self._is_cache_half_full() else MAX_CLOCK_SKEW_MS))
+        return time_prefix(self.time_ms + (STRICT_CLOCK_SKEW_MS if self.results.is_half_full() else MAX_CLOCK_SKEW_MS))
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command does not decode."""
@@ -245,11 +220,6 @@ class ObjectsStore:
                 self._decode(data)
         except msgspec.MsgspecError as error:
             raise ValueError(f"not a command of the objects service: {error}") from error
-
-    def _raise_horizon(self, horizon_ms: int) -> None:
-        if horizon_ms > self.horizon_ms:
-            self.horizon_ms = horizon_ms
-            self._horizon_key = time_prefix(horizon_ms)
 
     def _commit(self, commit: Commit, future_limit_key: bytes) -> ApplyResult:
         """Validate and apply a commit. Timestamped result keys from `future_limit_key` upwards are rejected."""
@@ -265,13 +235,13 @@ class ObjectsStore:
         if not ownership.owns_all and (commit.results if commit.slot is None else not ownership.owns(commit.slot)):
             return Aborted(AbortReason.WRONG_SHARD, slot=commit.slot)
         for key, _ in commit.results:
-            if results.get(key) is not None:
+            if results.rows.get(key) is not None:
                 return Aborted(AbortReason.DUPLICATE, key)
-            if not self.is_in_window(key) or future_limit_key <= key < OPAQUE_PREFIX:
+            if not results.is_in_window(key) or future_limit_key <= key < OPAQUE_PREFIX:
                 return Aborted(AbortReason.TOO_OLD, key)
         for task_id in commit.completed_tasks:
             key = task_id.encode()
-            if not self.has_task(key):
+            if not self.tasks.is_pending(key):
                 return Aborted(AbortReason.TASK_NOT_PENDING, key)
             # A call that started before its task got a marker would not notice that the object was deleted since.
             if commit.reads and self.is_marked(key) and all(task.role is not TaskRole.CLAIM for task in commit.tasks):
@@ -282,44 +252,42 @@ class ObjectsStore:
         """Check that everything that the commit touches is owned and not locked, and that its reads are current."""
         objects, ownership = self.objects, self.ownership
         if not ownership.owns_all or self.locks:
-            completed = [found for task_id in commit.completed_tasks if (found := self.get_task(task_id.encode()))]
+            completed = [
+                found for task_id in commit.completed_tasks if (found := self.tasks.get_pending(task_id.encode()))
+            ]
             for slot, key in (*slots_of(commit), *((task_slot(task), b"") for task in completed)):
                 if not ownership.owns(slot):
                     return Aborted(AbortReason.WRONG_SHARD, key, slot)
             if self.locks and (locked := self.locks.find_conflict(locks_of(commit, completed))) is not None:
                 return Aborted(AbortReason.LOCKED, locked)
         for task in commit.tasks:
-            if task.role is TaskRole.CLAIM and not self.has_task(self.find_replaced_task(task) or b""):
+            if task.role is TaskRole.CLAIM and not self.tasks.is_pending(self.tasks.find_replaced(task) or b""):
                 return Aborted(AbortReason.TASK_NOT_PENDING)
         for key, expected in commit.reads:
             row = objects.get(key)
             if isinstance(expected, bytes):
-                expected = self.revision_of(expected)
+                expected = self.results.revision_of(expected)
             if (0 if row is None else row[0]) != expected:
                 return Aborted(AbortReason.CONFLICT, key)
         return None
 
     def _write(self, commit: Commit) -> int:
         """Apply a validated commit, and return its revision."""
-        objects, results = self.objects, self.results
+        objects = self.objects
         self.revision = revision = self.revision + 1
         for key, state in commit.writes:
             if state is not None:
                 objects.put(key, revision, state)
             elif objects.get(key) is not None:
                 objects.delete(key)
-        for key, encoded_result in commit.results:
-            results.put(key, revision, encoded_result)
-            if key >= OPAQUE_PREFIX:
-                self.opaque_index.put(time_prefix(self.time_ms) + key, revision, b"")
-                self.opaque_bytes += len(encoded_result)
+        self.results.add(commit.results, revision, self.time_ms)
         for task_id in commit.completed_tasks:
-            self._remove_task(task_id.encode())
+            self.tasks.remove(task_id.encode())
         budget = SWEEP_BATCH_SIZE
         for key in commit.deleted:
-            budget -= self._cancel_tasks(key, revision, budget)
+            budget -= self.tasks.cancel_owned(key, revision, budget)
         for index, task in enumerate(commit.tasks):
-            self._add_task(task, task_key(self.time_ms, revision, index, self.shard))
+            self.tasks.add(task, task_key(self.time_ms, revision, index, self.shard), revision)
         return revision
 
     # --- two-phase commit --------------------------------------------------------------------
@@ -384,70 +352,30 @@ class ObjectsStore:
 
     # --- tasks and cleanup -------------------------------------------------------------------
 
-    def _cancel_tasks(self, owner: bytes, revision: int, limit: int) -> int:
-        """Cancel the tasks of an object that was deleted at `revision`. Remove up to `limit`, and return how many."""
-        keys = self._task_index.owned_by(owner, revision, limit + 1)
-        for key in keys[:limit]:
-            self._remove_task(key)
-        if len(keys) > limit:
-            self.deletions.put(owner, revision, b"")
-        elif self.deletions.get(owner) is not None:
-            self.deletions.delete(owner)
-        return min(len(keys), limit)
-
     def _sweep(self, command: Sweep) -> ApplyResult:
         """Set the time if requested, and remove one batch each of cancelled tasks and expired results."""
         if command.time_ms is not None:
-            self.time_ms = self.evicted.next_free_ms(command.time_ms)
-            self.horizon_ms = max(command.time_ms - RESULT_RETENTION_MS, 0)
-            self._horizon_key = time_prefix(self.horizon_ms)
-        budget = SWEEP_BATCH_SIZE
-        for owner in self.deletions.keys(b"", None, SWEEP_BATCH_SIZE):
-            row = self.deletions.get(owner)
-            assert row is not None
-            budget -= self._cancel_tasks(owner, row[0], budget)
-        for key in self.opaque_index.keys(b"", time_prefix(command.expire_before_ms), SWEEP_BATCH_SIZE):
-            self._expire_opaque_result(key)
-        # Results that were stored under a fast clock would otherwise stay until the correct time has caught up.
-        future_key = time_prefix(self.time_ms + MAX_CLOCK_SKEW_MS)
-        for key in self.opaque_index.keys(future_key, None, SWEEP_BATCH_SIZE):
-            self.opaque_index.delete(key)
-            self.opaque_index.put(time_prefix(self.time_ms) + key[TIMESTAMP_BYTES:], self.revision, b"")
-        self._delete_results(self.results.keys(future_key, OPAQUE_PREFIX, SWEEP_BATCH_SIZE))
+            self.time_ms = self.results.evicted.next_free_ms(command.time_ms)
+            self.results.set_horizon(max(command.time_ms - RESULT_RETENTION_MS, 0))
+        self.tasks.sweep(SWEEP_BATCH_SIZE)
+        future_ms = self.time_ms + MAX_CLOCK_SKEW_MS
+        self.results.sweep(
+            command.expire_before_ms, future_ms, time_ms=self.time_ms, revision=self.revision, limit=SWEEP_BATCH_SIZE
+        )
         self.decisions.expire(self.clock_ms, SWEEP_BATCH_SIZE)
         if self.ownership.is_sharded:
             self._add_markers()
         return self.revision
-
-    def _expire_opaque_result(self, index_key: bytes) -> None:
-        key = index_key[TIMESTAMP_BYTES:]
-        renewal = self.renewals.get(key)
-        if renewal is not None and renewal[1] + key > index_key:
-            self.renewals.delete(key)
-            self.opaque_index.delete(index_key)
-            self.opaque_index.put(renewal[1] + key, self.revision, b"")
-        else:
-            self._delete_opaque_result(index_key)
-
-    def _delete_opaque_result(self, index_key: bytes) -> None:
-        key = index_key[TIMESTAMP_BYTES:]
-        row = self.results.get(key)
-        assert row is not None
-        self.opaque_bytes -= len(row[1])
-        self.results.delete(key)
-        self.opaque_index.delete(index_key)
-        if self.renewals.get(key) is not None:
-            self.renewals.delete(key)
 
     def _add_markers(self) -> None:
         """Give markers to a batch of the tasks that were scheduled before the store was sharded.
 
         A task keeps its id, with which users retry or cancel it.
         """
-        keys = self._task_index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
+        keys = self.tasks.index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
         rows: list[Task] = []
         for key in keys:
-            if (task := self.find_task(key)) is not None:
+            if (task := self.tasks.find(key)) is not None:
                 self._update_task(key, task, msgspec.structs.replace(task, role=TaskRole.MARKED))
                 rows.append(marker_of(task))
         if rows:
@@ -455,7 +383,7 @@ class ObjectsStore:
 
     def _postpone(self, command: Postpone) -> ApplyResult:
         key = command.task_id.encode()
-        task = self.get_task(key)
+        task = self.tasks.get_pending(key)
         if task is None:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
         if not self.ownership.owns_all and not self.ownership.owns(slot := task_slot(task)):
@@ -468,14 +396,14 @@ class ObjectsStore:
     def _change_task(self, command: TaskCommand) -> ApplyResult:
         """Retry or cancel a task. Locks do not matter, because `Resolve` looks up the tasks that it replaces."""
         key = command.task_id.encode()
-        task = self.find_task(key)
+        task = self.tasks.find(key)
         if task is None or task.role is TaskRole.MARKER:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
         if not self.ownership.owns(slot := task_slot(task)):
             return Aborted(AbortReason.WRONG_SHARD, key, slot)
         if isinstance(command, CancelTask):
             self.revision += 1
-            self._remove_task(key)
+            self.tasks.remove(key)
         elif task.failure is not None:
             spec = msgspec.structs.replace(task.spec, due_ms=min(task.spec.due_ms, self.time_ms))
             failure = msgspec.structs.replace(task.failure, is_permanent=False)
@@ -485,48 +413,8 @@ class ObjectsStore:
 
     def _update_task(self, key: bytes, old: StoredTask, new: StoredTask) -> int:
         self.revision += 1
-        self._task_index.remove(old, key)
-        self.tasks.put(key, self.revision, msgspec.msgpack.encode(new))
-        self._task_index.add(new, key)
+        self.tasks.update(key, old, new, self.revision)
         return self.revision
-
-    def _add_task(self, task: Task, key: bytes) -> None:
-        if (replaced := self.find_replaced_task(task)) is not None:
-            self._remove_task(replaced)
-        if not task.spec.url:
-            return
-        self.tasks.put(key, self.revision, msgspec.msgpack.encode(task))
-        self._task_index.add(task, key)
-
-    def _remove_task(self, key: bytes) -> None:
-        row = self.tasks.get(key)
-        assert row is not None
-        self.tasks.delete(key)
-        self._task_index.remove(msgspec.msgpack.decode(row[1], type=StoredTask), key)
-
-    def _timestamped_result_usage(self) -> tuple[int, int]:
-        """Return the number and the total size of the results with timestamped ids."""
-        return len(self.results) - len(self.opaque_index), self.results.size_bytes - self.opaque_bytes
-
-    def _is_cache_half_full(self) -> bool:
-        count, size_bytes = self._timestamped_result_usage()
-        return 2 * count >= MAX_RESULTS or 2 * size_bytes >= MAX_RESULTS_BYTES
-
-    def _evict_results(self, limit: int) -> None:
-        """Evict up to `limit` expired results. If the cache is over its limits, advance the horizon first."""
-        results = self.results
-        count, size_bytes = self._timestamped_result_usage()
-        surplus = limit if size_bytes > MAX_RESULTS_BYTES else min(count - MAX_RESULTS, limit)
-        if surplus > 0:
-            self._raise_horizon(key_timestamp_ms(results.keys(b"", OPAQUE_PREFIX, surplus)[-1]) + 1)
-        self._delete_results(results.keys(b"", self._horizon_key, limit))
-
-    def _delete_results(self, keys: list[bytes]) -> None:
-        """Delete results with timestamped ids, given their sorted keys."""
-        for key in keys:
-            self.results.delete(key)
-        if keys:
-            self.evicted.add_keys(keys)
 
     # --- slot moves (see `slot_moves`) -------------------------------------------------------
 
@@ -548,76 +436,47 @@ class ObjectsStore:
             return self._adopt(command)
         if isinstance(command, Release):
             return self._release(move)
-        ownership.stop_draining()
-        ownership.set_state(move.start, move.end, SlotState.DRAINING)
+        ownership.drain(move)
         return self.revision
 
     def _release(self, move: SlotMove) -> ApplyResult:
         if not self.can_release(move.start, move.end):
             return Aborted(AbortReason.LOCKED)
-        ownership = self.ownership
-        ownership.stop_draining()
-        ownership.set_state(move.start, move.end, SlotState.NOT_OWNED)
-        ownership.version, ownership.released = move.version, move
+        self.ownership.release(move)
         self.revision += 1
         return self.revision
 
     def source_state(self) -> SourceState:
         """Return the state for the last `Adopt`. It must not be older than any part, because results are evicted."""
-        evicted = tuple(self.evicted.ranges)
+        evicted = tuple(self.results.evicted.ranges)
         return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused)
 
     def _adopt(self, part: Adopt) -> int:
         for row in part.objects:
             self.objects.put(*row)
         for key, revision, data in part.results:
-            self._adopt_result(key, revision, data, time_prefix(part.stored_ms.get(key, 0)))
-        self.import_tasks(part.tasks)
-        for _, revision, data in part.decisions:
-            self.decisions.put(msgspec.msgpack.decode(data, type=Decision), revision)
+            self.results.adopt(key, revision, data, time_prefix(part.stored_ms.get(key, 0)))
+        self.tasks.adopt(part.tasks)
+        self.decisions.adopt(part.decisions)
         if (source := part.source) is not None:
             self.revision = max(self.revision, source.revision)
             self.clock_ms = max(self.clock_ms, source.clock_ms)
             for start_ms, end_ms in source.evicted:
-                self.evicted.add(start_ms, end_ms)
-            self.time_ms = self.evicted.next_free_ms(self.time_ms)
+                self.results.evicted.add(start_ms, end_ms)
+            self.time_ms = self.results.evicted.next_free_ms(self.time_ms)
             self.inherit_outbound_pause(source.outbound_paused)
-            self.ownership.set_state(part.move.start, part.move.end, SlotState.OWNED)
-            self.ownership.version = part.move.version
+            self.ownership.adopt(part.move)
         self.revision += 1
         return self.revision
-
-    def _adopt_result(self, key: bytes, revision: int, data: bytes, stored_at: bytes) -> None:
-        """Add a result, or merge it with the one that has its key. `stored_at` is the time prefix of an opaque one."""
-        old_row = self.results.get(key)
-        if old_row is not None and old_row[1] != data:
-            revision, data = 0, merge_results(old_row[1], data)
-        self.results.put(key, revision, data)
-        if key < OPAQUE_PREFIX:
-            return
-        self.opaque_bytes += len(data) - (0 if old_row is None else len(old_row[1]))
-        if old_row is None:
-            self.opaque_index.put(stored_at + key, revision, b"")
-        elif self.opaque_index.get(stored_at + key) is None:
-            self.renewals.put(key, 0, max(stored_at, (self.renewals.get(key) or (0, b""))[1]))
 
     def _purge(self, command: Purge) -> int:
         start, end = command.move.start, command.move.end
         for key in command.objects:
             if self.objects.get(key) is not None and start <= object_slot(key) < end:
                 self.objects.delete(key)
-        for key in command.results:
-            row = self.results.get(key)
-            if row is None or (slot := cached_result_slot(row[1])) is None or not start <= slot < end:
-                continue
-            if key < OPAQUE_PREFIX:
-                self.results.delete(key)  # This is no eviction, because the slot can only return with its results.
-            elif self.opaque_index.get(index_key := time_prefix(command.stored_ms.get(key, 0)) + key) is not None:
-                self._delete_opaque_result(index_key)
-        self.purge_tasks(command.tasks, start, end)
-        for key in command.decisions:
-            if (decision := self.decisions.get(key)) is not None and start <= decision.attempt.primary_slot < end:
-                self.decisions.remove(key)
+        self.results.purge(command.results, command.stored_ms, start, end)
+        self.tasks.purge(command.tasks, start, end)
+        self.decisions.purge(command.decisions, start, end)
         if command.is_last:
             self.ownership.released = None
         self.revision += 1
@@ -625,39 +484,7 @@ class ObjectsStore:
 
     def can_release(self, start: int, end: int) -> bool:
         """Return whether the slots in [start, end) have no locks, and `Sweep` has added all task markers."""
-        return not len(self._task_index.unmarked) and not self.prepared.touches(start, end)
-
-    def export_tasks(self, keys: Iterable[bytes], start: int, end: int) -> Rows:
-        """Return the rows of the tasks and dead letters among `keys` that live in the slots [start, end).
-
-        Cancelled tasks are omitted, so `deletions` does not move.
-        """
-        return [
-            (key, *row)
-            for key in keys
-            if (task := self.find_task(key)) and start <= task_slot(task) < end and (row := self.tasks.get(key))
-        ]
-
-    def import_tasks(self, rows: Rows) -> None:
-        """Add rows from another shard's `export_tasks`, with their ids. This is idempotent.
-
-        The revision must be at least that shard's before the slots are owned, or a deletion would miss these tasks.
-        """
-        for key, revision, data in rows:
-            task = msgspec.msgpack.decode(data, type=StoredTask)
-            if self.tasks.get(key) is not None:
-                self._remove_task(key)
-            if (replaced := self.find_replaced_task(task)) is not None:
-                self._remove_task(replaced)
-            self.tasks.put(key, revision, data)
-            self._task_index.add(task, key)
-
-    def purge_tasks(self, keys: Iterable[bytes], start: int, end: int) -> None:
-        """Remove the tasks among `keys`, including cancelled ones, that live in the released slots [start, end)."""
-        for key in keys:
-            row = self.tasks.get(key)
-            if row is not None and start <= task_slot(msgspec.msgpack.decode(row[1], type=Task)) < end:
-                self._remove_task(key)
+        return not len(self.tasks.index.unmarked) and not self.prepared.touches(start, end)
 
     def inherit_outbound_pause(self, is_paused: bool) -> None:
         """Take over the pause of the shard whose slots are adopted, unless the operator has resumed this shard."""
@@ -665,102 +492,52 @@ class ObjectsStore:
 
     # --- reads -------------------------------------------------------------------------------
 
-    def revision_of(self, commit_id: bytes) -> int:
-        """Return the revision of the commit with this id, or -1 if it was not applied or its result was evicted."""
-        revision, encoded_result = self.results.get(commit_id[:-CHECKSUM_BYTES]) or (-1, b"")
-        return revision if crc32(encoded_result).to_bytes(CHECKSUM_BYTES, "big") == commit_id[-CHECKSUM_BYTES:] else -1
-
-    def is_in_window(self, result_key: bytes) -> bool:
-        """Return whether the request is so recent that its result, if it had one, would still be cached."""
-        if self.evicted.end_ms > self.horizon_ms:
-            time_ms = key_timestamp_ms(result_key)
-            if self.evicted.next_free_ms(time_ms) != time_ms:
-                return False
-        return result_key >= self._horizon_key
-
     def needs_sweep(self, expire_before_ms: int) -> bool:
         """Return whether a `Sweep` with this cutoff has work to do."""
-        future_key = time_prefix(self.time_ms + MAX_CLOCK_SKEW_MS)
         return bool(
-            len(self.deletions)
-            or (self.ownership.is_sharded and len(self._task_index.unmarked))
+            len(self.tasks.deletions)
+            or (self.ownership.is_sharded and len(self.tasks.index.unmarked))
             or self.decisions.has_expired(self.clock_ms)
-            or self.opaque_index.keys(b"", time_prefix(expire_before_ms), 1)
-            or self.opaque_index.keys(future_key, None, 1)
-            or self.results.keys(future_key, OPAQUE_PREFIX, 1)
+            or self.results.needs_sweep(expire_before_ms, self.time_ms + MAX_CLOCK_SKEW_MS)
         )
 
     def valid_timestamp_ms(self, wall_ms: int = 0) -> int:
         """Return a timestamp that the store will accept in a new request id. `wall_ms` is the caller's current time."""
-        return self.evicted.next_free_ms(max(self.time_ms, self.horizon_ms, wall_ms))
-
-    def get_task(self, key: bytes) -> StoredTask | None:
-        """Return a pending task, or None if it is done, replaced, cancelled or a dead letter."""
-        task = self.find_task(key)
-        return None if task is None or is_dead_letter(task) else task
-
-    def find_task(self, key: bytes) -> StoredTask | None:
-        """Return a pending task or a dead letter, or None if it is done, replaced or cancelled."""
-        row = self.tasks.get(key)
-        if row is None:
-            return None
-        task = msgspec.msgpack.decode(row[1], type=StoredTask)
-        deletion = self.deletions.get(owner_of(task)) if len(self.deletions) else None
-        return None if deletion is not None and creation_revision(key) < deletion[0] else task
-
-    def has_task(self, key: bytes) -> bool:
-        """Return whether a task is pending. `tasks` also holds dead letters, and cancelled tasks before a `Sweep`."""
-        must_decode = len(self.deletions) or len(self._task_index.dead_letters)
-        return (self.get_task(key) if must_decode else self.tasks.get(key)) is not None
+        return self.results.evicted.next_free_ms(max(self.time_ms, self.results.horizon_ms, wall_ms))
 
     def is_marked(self, key: bytes) -> bool:
         """Return whether a pending task can run only by claiming its marker."""
-        task = self.get_task(key) if self.ownership.is_sharded else None
+        task = self.tasks.get_pending(key) if self.ownership.is_sharded else None
         return task is not None and task.role is TaskRole.MARKED
-
-    def has_active_tasks(self) -> bool:
-        """Return whether there is a task that keeps the shard awake, or a cancelled one that awaits a `Sweep`."""
-        index = self._task_index
-        return len(self.tasks) > len(index.dead_letters) + index.dormant_marker_count or bool(len(self.deletions))
-
-    def dead_letter_keys(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
-        """Return the keys of up to `limit` dead letters in [start, end). They may be cancelled."""
-        return self._task_index.dead_letters.take(start, end, limit)
-
-    def find_replaced_task(self, task: Task) -> bytes | None:
-        """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
-        return self._task_index.find_by_name(task) if task.spec.name else None
-
-    def due_tasks(self, now_ms: int, limit: int, queue: int = 0, after: bytes = b"") -> list[bytes]:
-        """Return the keys of up to `limit` due tasks in a queue, oldest first. `after` is a `due_position`."""
-        return self._task_index.due(now_ms, limit, queue, after)
-
-    def due_position(self, key: bytes) -> bytes:
-        """Return the position of a task, which may be cancelled, in its queue."""
-        row = self.tasks.get(key)
-        assert row is not None
-        return due_key(msgspec.msgpack.decode(row[1], type=Task), key)
 
     # --- snapshots and checksums -----------------------------------------------------------------------
 
     def _tables(self) -> tuple[Table, ...]:
-        two_phase = self.prepared.table, self.decisions.table
-        return self.objects, self.results, self.tasks, self.deletions, self.opaque_index, *two_phase, self.renewals
+        return (
+            self.objects,
+            self.results.rows,
+            self.tasks.rows,
+            self.tasks.deletions,
+            self.results.opaque_index,
+            self.prepared.table,
+            self.decisions.table,
+            self.results.renewals,
+        )
 
     def snapshot(self) -> SnapshotWriter:
         """Begin a snapshot of the current state. Only one may be open at a time, so exhaust or close it."""
         tables = self._tables()
         row_counts = tuple(map(len, tables))
-        evicted = tuple(self.evicted.ranges)
+        evicted = tuple(self.results.evicted.ranges)
         header = SnapshotHeader(
             FORMAT_VERSION,
             self.revision,
             self.time_ms,
-            self.horizon_ms,
+            self.results.horizon_ms,
             row_counts,
             self.log_time_ms,
             evicted,
-            self.opaque_bytes,
+            self.results.opaque_bytes,
             self.outbound_paused,
             self.outbound_resumed,
             self.clock_ms,
@@ -772,27 +549,27 @@ class ObjectsStore:
         return SnapshotWriter(header, tables)
 
     def restore(self) -> SnapshotLoader:
-        index, decisions = TaskIndex(), Decisions()
-        on_rows = {_TASKS_TABLE_INDEX: index.load, _DECISIONS_TABLE_INDEX: decisions.load}
-        return SnapshotLoader(partial(self._install, index, decisions), on_rows)
+        tasks, decisions = TaskTable(), Decisions()
+        on_rows = {_TASKS_TABLE_INDEX: tasks.index.load, _DECISIONS_TABLE_INDEX: decisions.load}
+        return SnapshotLoader(partial(self._install, tasks, decisions), on_rows)
 
     def _install(
-        self, index: TaskIndex, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
+        self, tasks: TaskTable, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
     ) -> None:
-        self.objects, self.results, self.tasks, self.deletions, self.opaque_index = tables[:5]
-        prepared, decisions.table, self.renewals = tables[5:]
+        results = ResultCache()
+        self.objects, results.rows, tasks.rows, tasks.deletions, results.opaque_index = tables[:5]
+        prepared, decisions.table, results.renewals = tables[5:]
+        results.evicted, results.opaque_bytes = EvictedRanges(header.evicted), header.opaque_bytes
+        results.set_horizon(header.horizon_ms)
+        self.results, self.tasks = results, tasks
         self.locks.clear()
         self.prepared, self.decisions = PreparedTransactions(self.locks, prepared), decisions
         self.shard = header.shard
         self.ownership = Ownership(header.slots, header.ownership_version, header.released)
         self.log_time_ms = header.log_time_ms
         self.clock_ms = header.clock_ms
-        self.evicted = EvictedRanges(header.evicted)
-        self.opaque_bytes = header.opaque_bytes
         self.outbound_paused, self.outbound_resumed = header.outbound_paused, header.outbound_resumed
-        self.revision, self.time_ms, self.horizon_ms = header.revision, header.time_ms, header.horizon_ms
-        self._horizon_key = time_prefix(self.horizon_ms)
-        self._task_index = index
+        self.revision, self.time_ms = header.revision, header.time_ms
 
     def prepare_restore(self, revision_bump: int) -> None:
         """Pause outbound requests and, unless `revision_bump` is 0, give every object a new revision.
@@ -828,10 +605,10 @@ class ObjectsStore:
         return {
             "revision": self.revision,
             "objects": len(self.objects),
-            "cached_results": len(self.results),
-            "tasks": len(self.tasks) - len(self._task_index.dead_letters),
-            "dead_letters": len(self._task_index.dead_letters),
-            "outbound_requests": self._task_index.count_outbound(),
+            "cached_results": len(self.results.rows),
+            "tasks": len(self.tasks) - len(self.tasks.index.dead_letters),
+            "dead_letters": len(self.tasks.index.dead_letters),
+            "outbound_requests": self.tasks.index.count_outbound(),
             "outbound_paused": int(self.outbound_paused),
             "prepared": len(self.prepared),
             "oldest_prepared_deadline_s": min([attempt.deadline_ms for attempt in self.prepared], default=0) // 1000,

@@ -12,7 +12,7 @@ rejected as late. An attempt without a record is therefore presumed to be aborte
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -131,6 +131,17 @@ class Decisions:
         """Remove up to `limit` abort records whose deadline is before `clock_ms`."""
         for key in self._aborted.take(b"", time_prefix(clock_ms), limit):
             self.remove(key[TIMESTAMP_BYTES:])
+
+    def adopt(self, rows: Rows) -> None:
+        """Add the rows of moving slots from another shard. This is idempotent."""
+        for _, revision, data in rows:
+            self.put(_decode_decision(data), revision)
+
+    def purge(self, attempt_ids: Iterable[bytes], start: int, end: int) -> None:
+        """Remove the decisions among `attempt_ids` that belong to the released slots [start, end)."""
+        for attempt_id in attempt_ids:
+            if (decision := self.get(attempt_id)) is not None and start <= decision.attempt.primary_slot < end:
+                self.remove(attempt_id)
 
     def load(self, rows: Rows) -> None:
         """Index one chunk of rows from a snapshot. The caller sets `table` after the last one."""

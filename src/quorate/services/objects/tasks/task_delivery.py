@@ -183,7 +183,7 @@ class TaskDelivery:
 
     def _find(self, task: Task) -> Task | None:
         """Return the task, dead letter or marker that has the same name as `task`."""
-        return self._store.find_task(self._store.find_replaced_task(task) or b"")
+        return self._store.tasks.find(self._store.tasks.find_replaced(task) or b"")
 
     async def _execute(
         self, target: ObjectName, call: Call, claim: tuple[Task, ...], wrap: Callable[[Commit], Commit | Prepare]

@@ -201,7 +201,7 @@ class TaskManager:
         if (self._locator.is_sharded and not shard.has_caught_up) or not await shard.read_gate.wait(request.options):
             return None
         store = shard.store
-        take_keys = store.dead_letter_keys if request.only_dead_letters else store.tasks.keys
+        take_keys = store.tasks.dead_letter_keys if request.only_dead_letters else store.tasks.rows.keys
         keys = take_keys(request.start, request.end, request.limit + 1)
         tasks: dict[bytes, StoredTask] = {}
         size_bytes, last_key = 0, None
@@ -209,8 +209,8 @@ class TaskManager:
             if index and (index >= request.limit or size_bytes >= MAX_SCAN_BYTES):
                 last_key = keys[index - 1]
                 break
-            size_bytes += len((store.tasks.get(key) or (0, b""))[1])
-            task = store.find_task(key)
+            size_bytes += len((store.tasks.rows.get(key) or (0, b""))[1])
+            task = store.tasks.find(key)
             if task is not None and task.role is not TaskRole.MARKER and store.ownership.owns(task_slot(task)):
                 is_shown = len(task.spec.body) <= MAX_BODY_BYTES and HIDDEN_ARGUMENTS not in task.spec.headers
                 body = task.spec.body if is_shown else b""

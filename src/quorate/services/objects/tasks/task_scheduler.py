@@ -173,8 +173,8 @@ class TaskScheduler:
         """Return the earliest due time of the tasks that are not paused, or None if there are none."""
         store = self._store
         queues = range(1 if store.outbound_paused else QUEUE_COUNT)
-        first_keys = [key for queue in queues for key in store.due_tasks(sys.maxsize, 1, queue)]
-        return min([key_timestamp_ms(store.due_position(key)) for key in first_keys], default=None)
+        first_keys = [key for queue in queues for key in store.tasks.due(sys.maxsize, 1, queue)]
+        return min([key_timestamp_ms(store.tasks.due_position(key)) for key in first_keys], default=None)
 
     def _count_stalled(self) -> int:
         """Return how many scheduled transactions seem to wait for an unreachable shard. They need no capacity."""
@@ -186,15 +186,15 @@ class TaskScheduler:
         """Start up to `capacity` tasks. Tasks that cannot run here are passed over until the end of the queue."""
         store = self._store
         for _ in range(MAX_PAGES_PER_TICK):
-            due = store.due_tasks(now_ms, limit, queue, self._cursors.get(queue, b""))
+            due = store.tasks.due(now_ms, limit, queue, self._cursors.get(queue, b""))
             is_full, has_skipped = len(due) == limit, False
-            end = store.due_position(due[-1]) if is_full else b""
+            end = store.tasks.due_position(due[-1]) if is_full else b""
             if not queue:
                 self._has_backlog = is_full
             for key in [key for key in due if key not in self._running]:
                 if not capacity:
                     return
-                task = store.get_task(key)
+                task = store.tasks.get_pending(key)
                 if task is None or not self._may_run(task):
                     has_skipped = True
                 else:
@@ -284,7 +284,7 @@ class TaskScheduler:
         if reset_count != self._reset_count:
             return
         problem, start_ms = result.problem, self._transaction_start_ms.pop(key, None)
-        if problem is not None and self._store.has_task(key):
+        if problem is not None and self._store.tasks.is_pending(key):
             if problem.name == OVER_QUOTA:
                 # The task is not at fault, so it is never abandoned. It is postponed so that it does not block the
                 # others.

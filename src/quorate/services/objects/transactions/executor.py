@@ -197,7 +197,7 @@ class TransactionExecutor:
         Raises:
             ValueError: The request id is invalid.
         """
-        task = self._store.get_task(task_id) if task_id else None
+        task = self._store.tasks.get_pending(task_id) if task_id else None
         slot = primary_slot(arguments, request_id) if task is None else task_slot(task)
         coordinator = self._create_coordinator()
         # A forwarded request does not name its task, so it would neither complete the task nor notice a cancellation.
@@ -370,11 +370,11 @@ class TransactionExecutor:
         if not self._store.ownership.owns(txn.slot):
             return wrong_shard(txn.in_doubt)
         if txn.task_id:
-            return None if self._store.has_task(txn.task_id) else RequestResult()
-        cached = self._store.results.get(txn.result_key)
+            return None if self._store.tasks.is_pending(txn.task_id) else RequestResult()
+        cached = self._store.results.rows.get(txn.result_key)
         if cached is not None:
             return replay_cached_result(cached[1], self._replica.session_token(), txn.fingerprint(), txn.caller)
-        return None if self._store.is_in_window(txn.result_key) else too_old(self._store, self._group.wall_ms())
+        return None if self._store.results.is_in_window(txn.result_key) else too_old(self._store, self._group.wall_ms())
 
     async def _confirm_read_only(
         self, txn: _TransactionRequest, attempt: TransactionAttempt, response: TransactionResult

@@ -117,7 +117,7 @@ def find_changed_read(store: ObjectsStore, reads: Iterable[tuple[bytes, int | by
         if not ownership.owns_all and not ownership.owns(slot := object_slot(key)):
             return Aborted(AbortReason.WRONG_SHARD, key, slot)
         revision, _ = store.objects.get(key) or (0, None)
-        expected = store.revision_of(version) if isinstance(version, bytes) else version
+        expected = store.results.revision_of(version) if isinstance(version, bytes) else version
         if revision != expected or store.locks.is_write_locked(key):
             return Aborted(AbortReason.CONFLICT, key)
     return None

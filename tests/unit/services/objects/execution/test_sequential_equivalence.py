@@ -197,7 +197,7 @@ async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> 
     """Return the stored state of an object, and the ids of the tasks that it still has."""
     target = ObjectName("log", key)
     read_result = await frontend.call(target, "", b"{}", read_options=ObjectReadOptions())
-    tasks = [store.get_task(task_key) for task_key in store.tasks.keys(b"", None, len(store.tasks))]
+    tasks = [store.tasks.get_pending(task_key) for task_key in store.tasks.rows.keys(b"", None, len(store.tasks))]
     bodies = [msgspec.json.decode(task.spec.body) for task in tasks if task and task.origin == object_key(target)]
     seen = Seen(tuple(msgspec.json.decode(read_result.value)["entries"]), read_result.revision)
     return seen, {body["step"]["id"] for body in bodies}
@@ -219,7 +219,7 @@ def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> 
             await asyncio.sleep(0.002)
         results = responses.result()
         await asyncio.sleep(0.15)
-        assert not store.due_tasks(group.wall_ms(), 1)
+        assert not store.tasks.due(group.wall_ms(), 1)
         final = {key: await read_final(frontend, store, key) for key in keys}
         assert has_sequential_order(results, final), "\n".join(map(str, [*results, final]))
 

@@ -191,7 +191,7 @@ def test_results_and_tasks_of_an_unsharded_store_are_resharded() -> None:
     assert {cluster.add(1, cell, 1, request_id).value for cell, request_id in ids.items()} == {b"1"}
     assert sum(len(store.tasks) for store in stores(cluster)) == 3  # The named task has a marker now.
     for store in stores(cluster):
-        for key in store.tasks.keys(b"", None, 3):
+        for key in store.tasks.rows.keys(b"", None, 3):
             submit(cluster, Postpone(key.decode(), 0), store.shard)
     cluster.wait_until(lambda: not any(len(store.tasks) for store in stores(cluster)))
     assert counts(cluster, [*ids]) == [21 if cell == MOVING[0] else 1 for cell in ids]

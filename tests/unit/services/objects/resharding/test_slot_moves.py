@@ -230,10 +230,10 @@ class Model:
         for store in self.stores:
             owns = store.ownership.owns
             objects |= {key: state for key, state in rows_of(store.objects).items() if owns(object_slot(key))}
-            tasks = [task for key in rows_of(store.tasks) if (task := store.get_task(key))]
+            tasks = [task for key in rows_of(store.tasks.rows) if (task := store.tasks.get_pending(key))]
             timers |= {task.spec.body: task.origin for task in tasks if owns(object_slot(task.origin))}
-            opaque = [data for key, data in rows_of(store.results).items() if key >= OPAQUE_PREFIX]
-            assert (len(store.opaque_index), store.opaque_bytes) == (len(opaque), sum(map(len, opaque)))
+            opaque = [data for key, data in rows_of(store.results.rows).items() if key >= OPAQUE_PREFIX]
+            assert (len(store.results.opaque_index), store.results.opaque_bytes) == (len(opaque), sum(map(len, opaque)))
             if self.move is None and store.ownership.released is None:
                 assert all(map(owns, slots_with_rows(store)))
         served = [key for key in KEYS if self.owner(object_slot(key)) is not None]
@@ -244,9 +244,9 @@ class Model:
 def slots_with_rows(store: ObjectsStore) -> set[int]:
     return {
         *map(object_slot, rows_of(store.objects)),
-        *map(task_row_slot, rows_of(store.tasks).values()),
+        *map(task_row_slot, rows_of(store.tasks.rows).values()),
         *map(decision_row_slot, rows_of(store.decisions.table).values()),
-        *(slot for data in rows_of(store.results).values() if (slot := cached_result_slot(data)) is not None),
+        *(slot for data in rows_of(store.results.rows).values() if (slot := cached_result_slot(data)) is not None),
     }
 
 
@@ -308,7 +308,7 @@ def test_id_that_two_shards_accepted_stays_used_in_both_slots_until_the_later_ex
         apply(store, Sweep(START_MS + 1_000))
         assert reason_of(apply(store, commit)) is AbortReason.DUPLICATE
         apply(store, Sweep(START_MS + 1_001))
-        assert (len(store.results), len(store.renewals), store.opaque_bytes) == (0, 0, 0)
+        assert (len(store.results), len(store.results.renewals), store.results.opaque_bytes) == (0, 0, 0)
 
 
 def test_results_without_a_slot_are_sent_once_to_each_target() -> None:

@@ -83,9 +83,11 @@ class TwoShards(Cluster):
             for key in source.objects.keys(b"", None, 1_000):
                 if object_slot(key) in slots and (row := source.objects.get(key)):
                     store.objects.put(key, *row)
-            for key in source.results.keys(b"", None, 1_000):
-                if (row := source.results.get(key)) and msgspec.msgpack.decode(row[1], type=CachedResult).slot in slots:
-                    store.results.put(key, *row)
+            for key in source.results.rows.keys(b"", None, 1_000):
+                if (row := source.results.rows.get(key)) and msgspec.msgpack.decode(
+                    row[1], type=CachedResult
+                ).slot in slots:
+                    store.results.rows.put(key, *row)
             store.revision = source.revision
             store.ownership.set_state(move.start, move.end, SlotState.OWNED)
             store.ownership.version = move.version

@@ -14,7 +14,8 @@ from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
-from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
+from quorate.services.objects.store.task_index import QUEUE_COUNT
+from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
 
 ROWS_PER_CHUNK: Final = 4
@@ -67,10 +68,10 @@ class ObservedStore(ObjectsStore):
         return CountedLoader(super().restore(), self._on_restored)
 
     def _install(
-        self, index: TaskIndex, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
+        self, tasks: TaskTable, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
     ) -> None:
         before = self.revision, self.log_time_ms
-        super()._install(index, decisions, header, tables)
+        super()._install(tasks, decisions, header, tables)
         self._check_order(before)
 
     def _on_restored(self, applied_count: int) -> None:
@@ -80,7 +81,15 @@ class ObservedStore(ObjectsStore):
     def check_state(self) -> None:
         """Compare the whole state with the other replicas'."""
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
-        due = [self.due_tasks(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
-        state = (self.revision, self.time_ms, self.horizon_ms, rows, due, self.evicted.ranges, self.opaque_bytes)
+        due = [self.tasks.due(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
+        state = (
+            self.revision,
+            self.time_ms,
+            self.results.horizon_ms,
+            rows,
+            due,
+            self.results.evicted.ranges,
+            self.results.opaque_bytes,
+        )
         slots = self.ownership.version, self.ownership.ranges()
         self._checker.check_state(self._node, self.applied_count, checksum_of(state, slots))

@@ -1,0 +1,221 @@
+"""Caches the results of requests in the objects store, so that no retry takes effect twice.
+
+A result with a timestamped id is kept for a minute, and a request with an older id is rejected. No request can
+therefore take effect twice, although results are evicted. Only a `Sweep` deletes a result with an opaque id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+from zlib import crc32
+
+from quorate.services.common.table import Table
+from quorate.services.objects.store.commands import (
+    CHECKSUM_BYTES,
+    OPAQUE_PREFIX,
+    TIMESTAMP_BYTES,
+    key_timestamp_ms,
+    time_prefix,
+)
+from quorate.services.objects.store.slot_moves import cached_result_slot, merge_results
+
+MAX_RESULTS: Final = 500_000
+MAX_RESULTS_BYTES: Final = 256 << 20
+"""Above either limit, the oldest results are evicted early and their request ids are rejected."""
+MAX_RANGES: Final = 8
+MIN_GAP_MS: Final = 60_000
+"""Ranges that are closer than this are merged."""
+
+
+class EvictedRanges:
+    """The time ranges of evicted request results, in which the objects store rejects retries that could run twice.
+
+    A request with a timestamp in one of the ranges may already have been executed, so the store must reject it.
+
+    A single high-water mark would be enough if time never went back. With ranges, the store can return to the correct
+    time after a leader with a fast clock: the jump has left a gap in which no result was ever deleted.
+    """
+
+    __slots__ = ("end_ms", "ranges")
+
+    def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
+        self.ranges = [*ranges]
+        """Sorted, disjoint, half-open ranges of Unix milliseconds."""
+        self.end_ms = self.ranges[-1][1] if self.ranges else 0
+
+    def add(self, start_ms: int, end_ms: int) -> None:
+        """Cover the half-open range. Merging may cover more, which is safe."""
+        merged: list[tuple[int, int]] = []
+        for start, end in sorted([*self.ranges, (start_ms, end_ms)]):
+            if merged and start - merged[-1][1] < MIN_GAP_MS:
+                merged[-1] = (merged[-1][0], max(merged[-1][1], end))
+            else:
+                merged.append((start, end))
+        if len(merged) > MAX_RANGES:
+            index = min(range(MAX_RANGES), key=lambda index: merged[index + 1][0] - merged[index][1])
+            merged[index : index + 2] = [(merged[index][0], merged[index + 1][1])]
+        self.ranges = merged
+        self.end_ms = merged[-1][1]
+
+    def add_keys(self, keys: Sequence[bytes]) -> None:
+        """Cover the timestamps of these sorted result keys."""
+        first_ms, last_ms = key_timestamp_ms(keys[0]), key_timestamp_ms(keys[-1])
+        if last_ms - first_ms < MIN_GAP_MS:
+            self.add(first_ms, last_ms + 1)
+        else:
+            self.add_keys(keys[: len(keys) // 2])
+            self.add_keys(keys[len(keys) // 2 :])
+
+    def next_free_ms(self, time_ms: int) -> int:
+        """Return the earliest time at or after `time_ms` that no range covers."""
+        if time_ms < self.end_ms:
+            for start, end in self.ranges:
+                if start <= time_ms < end:
+                    return end
+        return time_ms
+
+
+class ResultCache:
+    """The cached results of one shard, and the window of timestamps in which it accepts request ids."""
+
+    def __init__(self) -> None:
+        self.rows = Table()
+        """Maps result keys to encoded `CachedResult`s."""
+        self.opaque_index = Table()
+        """Orders the opaque keys in `rows` by commit time."""
+        self.renewals = Table()
+        """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index` (see `slot_moves`)."""
+        self.opaque_bytes = 0
+        """Total size of the results with opaque ids."""
+        self.evicted = EvictedRanges()
+        self.horizon_ms = 0
+        """Requests with earlier timestamps are rejected, and their results may be evicted."""
+        self._horizon_key = time_prefix(0)
+        """The smallest result key that a request at or after the horizon can have."""
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def add(self, results: Iterable[tuple[bytes, bytes]], revision: int, time_ms: int) -> None:
+        """Store the results of a commit, given as pairs of a new key and an encoded result."""
+        for key, encoded_result in results:
+            self.rows.put(key, revision, encoded_result)
+            if key >= OPAQUE_PREFIX:
+                self.opaque_index.put(time_prefix(time_ms) + key, revision, b"")
+                self.opaque_bytes += len(encoded_result)
+
+    def revision_of(self, commit_id: bytes) -> int:
+        """Return the revision of the commit with this id, or -1 if it was not applied or its result was evicted."""
+        revision, encoded_result = self.rows.get(commit_id[:-CHECKSUM_BYTES]) or (-1, b"")
+        return revision if crc32(encoded_result).to_bytes(CHECKSUM_BYTES, "big") == commit_id[-CHECKSUM_BYTES:] else -1
+
+    def is_in_window(self, result_key: bytes) -> bool:
+        """Return whether the request is so recent that its result, if it had one, would still be cached."""
+        if self.evicted.end_ms > self.horizon_ms:
+            time_ms = key_timestamp_ms(result_key)
+            if self.evicted.next_free_ms(time_ms) != time_ms:
+                return False
+        return result_key >= self._horizon_key
+
+    # --- eviction ----------------------------------------------------------------------------
+
+    def set_horizon(self, horizon_ms: int) -> None:
+        """Move the horizon in either direction. `evicted` makes it safe to move it back."""
+        self.horizon_ms = horizon_ms
+        self._horizon_key = time_prefix(horizon_ms)
+
+    def raise_horizon(self, horizon_ms: int) -> None:
+        if horizon_ms > self.horizon_ms:
+            self.set_horizon(horizon_ms)
+
+    def _timestamped_result_usage(self) -> tuple[int, int]:
+        """Return the number and the total size of the results with timestamped ids."""
+        return len(self.rows) - len(self.opaque_index), self.rows.size_bytes - self.opaque_bytes
+
+    def is_half_full(self) -> bool:
+        count, size_bytes = self._timestamped_result_usage()
+        return 2 * count >= MAX_RESULTS or 2 * size_bytes >= MAX_RESULTS_BYTES
+
+    def evict(self, limit: int) -> None:
+        """Evict up to `limit` expired results. If the cache is over its limits, advance the horizon first."""
+        results = self.rows
+        count, size_bytes = self._timestamped_result_usage()
+        surplus = limit if size_bytes > MAX_RESULTS_BYTES else min(count - MAX_RESULTS, limit)
+        if surplus > 0:
+            self.raise_horizon(key_timestamp_ms(results.keys(b"", OPAQUE_PREFIX, surplus)[-1]) + 1)
+        self._delete_results(results.keys(b"", self._horizon_key, limit))
+
+    def _delete_results(self, keys: list[bytes]) -> None:
+        """Delete results with timestamped ids, given their sorted keys."""
+        for key in keys:
+            self.rows.delete(key)
+        if keys:
+            self.evicted.add_keys(keys)
+
+    def needs_sweep(self, expire_before_ms: int, future_ms: int) -> bool:
+        """Return whether `sweep` has work to do."""
+        future_key = time_prefix(future_ms)
+        return bool(
+            self.opaque_index.keys(b"", time_prefix(expire_before_ms), 1)
+            or self.opaque_index.keys(future_key, None, 1)
+            or self.rows.keys(future_key, OPAQUE_PREFIX, 1)
+        )
+
+    def sweep(self, expire_before_ms: int, future_ms: int, *, time_ms: int, revision: int, limit: int) -> None:
+        """Expire up to `limit` opaque results, and clean up as many results with times from `future_ms` on."""
+        for key in self.opaque_index.keys(b"", time_prefix(expire_before_ms), limit):
+            self._expire_opaque_result(key, revision)
+        # Results that were stored under a fast clock would otherwise stay until the correct time has caught up.
+        future_key = time_prefix(future_ms)
+        for key in self.opaque_index.keys(future_key, None, limit):
+            self.opaque_index.delete(key)
+            self.opaque_index.put(time_prefix(time_ms) + key[TIMESTAMP_BYTES:], revision, b"")
+        self._delete_results(self.rows.keys(future_key, OPAQUE_PREFIX, limit))
+
+    def _expire_opaque_result(self, index_key: bytes, revision: int) -> None:
+        key = index_key[TIMESTAMP_BYTES:]
+        renewal = self.renewals.get(key)
+        if renewal is not None and renewal[1] + key > index_key:
+            self.renewals.delete(key)
+            self.opaque_index.delete(index_key)
+            self.opaque_index.put(renewal[1] + key, revision, b"")
+        else:
+            self._delete_opaque_result(index_key)
+
+    def _delete_opaque_result(self, index_key: bytes) -> None:
+        key = index_key[TIMESTAMP_BYTES:]
+        row = self.rows.get(key)
+        assert row is not None
+        self.opaque_bytes -= len(row[1])
+        self.rows.delete(key)
+        self.opaque_index.delete(index_key)
+        if self.renewals.get(key) is not None:
+            self.renewals.delete(key)
+
+    # --- slot moves --------------------------------------------------------------------------
+
+    def adopt(self, key: bytes, revision: int, data: bytes, stored_at: bytes) -> None:
+        """Add a result, or merge it with the one that has its key. `stored_at` is the time prefix of an opaque one."""
+        old_row = self.rows.get(key)
+        if old_row is not None and old_row[1] != data:
+            revision, data = 0, merge_results(old_row[1], data)
+        self.rows.put(key, revision, data)
+        if key < OPAQUE_PREFIX:
+            return
+        self.opaque_bytes += len(data) - (0 if old_row is None else len(old_row[1]))
+        if old_row is None:
+            self.opaque_index.put(stored_at + key, revision, b"")
+        elif self.opaque_index.get(stored_at + key) is None:
+            self.renewals.put(key, 0, max(stored_at, (self.renewals.get(key) or (0, b""))[1]))
+
+    def purge(self, keys: Iterable[bytes], stored_ms: Mapping[bytes, int], start: int, end: int) -> None:
+        """Remove the results among `keys` that belong to the released slots [start, end). See `Purge.stored_ms`."""
+        for key in keys:
+            row = self.rows.get(key)
+            if row is None or (slot := cached_result_slot(row[1])) is None or not start <= slot < end:
+                continue
+            if key < OPAQUE_PREFIX:
+                self.rows.delete(key)  # This is no eviction, because the slot can only return with its results.
+            elif self.opaque_index.get(index_key := time_prefix(stored_ms.get(key, 0)) + key) is not None:
+                self._delete_opaque_result(index_key)

@@ -1,0 +1,157 @@
+"""Holds the scheduled tasks and dead letters of the objects store, and keeps their index up to date.
+
+`task_index` describes where tasks live, their markers and dead letters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from quorate.services.common.table import Rows, Table
+from quorate.services.objects.store.commands import (
+    StoredTask,
+    Task,
+)
+from quorate.services.objects.store.task_index import (
+    TaskIndex,
+    creation_revision,
+    due_key,
+    is_dead_letter,
+    owner_of,
+    task_slot,
+)
+
+
+class TaskTable:
+    """The tasks of one shard. Its length counts all rows, including dead letters, markers and cancelled tasks."""
+
+    def __init__(self) -> None:
+        self.rows = Table()
+        """Maps task ids to encoded `StoredTask`s."""
+        self.deletions = Table()
+        """The deleted objects that had too many tasks to remove in one command. Those tasks count as cancelled."""
+        self.index: Final = TaskIndex()
+        """An index over `rows`."""
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def get_pending(self, key: bytes) -> StoredTask | None:
+        """Return a pending task, or None if it is done, replaced, cancelled or a dead letter."""
+        task = self.find(key)
+        return None if task is None or is_dead_letter(task) else task
+
+    def find(self, key: bytes) -> StoredTask | None:
+        """Return a pending task or a dead letter, or None if it is done, replaced or cancelled."""
+        row = self.rows.get(key)
+        if row is None:
+            return None
+        task = msgspec.msgpack.decode(row[1], type=StoredTask)
+        deletion = self.deletions.get(owner_of(task)) if len(self.deletions) else None
+        return None if deletion is not None and creation_revision(key) < deletion[0] else task
+
+    def is_pending(self, key: bytes) -> bool:
+        """Return whether a task is pending. `rows` also holds dead letters, and cancelled tasks before a `Sweep`."""
+        must_decode = len(self.deletions) or len(self.index.dead_letters)
+        return (self.get_pending(key) if must_decode else self.rows.get(key)) is not None
+
+    def has_active(self) -> bool:
+        """Return whether there is a task that keeps the shard awake, or a cancelled one that awaits a `Sweep`."""
+        index = self.index
+        return len(self.rows) > len(index.dead_letters) + index.dormant_marker_count or bool(len(self.deletions))
+
+    def dead_letter_keys(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Return the keys of up to `limit` dead letters in [start, end). They may be cancelled."""
+        return self.index.dead_letters.take(start, end, limit)
+
+    def find_replaced(self, task: Task) -> bytes | None:
+        """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
+        return self.index.find_by_name(task) if task.spec.name else None
+
+    def due(self, now_ms: int, limit: int, queue: int = 0, after: bytes = b"") -> list[bytes]:
+        """Return the keys of up to `limit` due tasks in a queue, oldest first. `after` is a `due_position`."""
+        return self.index.due(now_ms, limit, queue, after)
+
+    def due_position(self, key: bytes) -> bytes:
+        """Return the position of a task, which may be cancelled, in its queue."""
+        row = self.rows.get(key)
+        assert row is not None
+        return due_key(msgspec.msgpack.decode(row[1], type=Task), key)
+
+    # --- changes -----------------------------------------------------------------------------
+
+    def add(self, task: Task, key: bytes, revision: int) -> None:
+        """Add a task in place of the one with the same name. A task without a URL only removes that one."""
+        if (replaced := self.find_replaced(task)) is not None:
+            self.remove(replaced)
+        if not task.spec.url:
+            return
+        self.rows.put(key, revision, msgspec.msgpack.encode(task))
+        self.index.add(task, key)
+
+    def update(self, key: bytes, old: StoredTask, new: StoredTask, revision: int) -> None:
+        self.index.remove(old, key)
+        self.rows.put(key, revision, msgspec.msgpack.encode(new))
+        self.index.add(new, key)
+
+    def remove(self, key: bytes) -> None:
+        row = self.rows.get(key)
+        assert row is not None
+        self.rows.delete(key)
+        self.index.remove(msgspec.msgpack.decode(row[1], type=StoredTask), key)
+
+    def cancel_owned(self, owner: bytes, revision: int, limit: int) -> int:
+        """Cancel the tasks of an object that was deleted at `revision`. Remove up to `limit`, and return how many."""
+        keys = self.index.owned_by(owner, revision, limit + 1)
+        for key in keys[:limit]:
+            self.remove(key)
+        if len(keys) > limit:
+            self.deletions.put(owner, revision, b"")
+        elif self.deletions.get(owner) is not None:
+            self.deletions.delete(owner)
+        return min(len(keys), limit)
+
+    def sweep(self, limit: int) -> None:
+        """Remove up to `limit` cancelled tasks."""
+        budget = limit
+        for owner in self.deletions.keys(b"", None, limit):
+            row = self.deletions.get(owner)
+            assert row is not None
+            budget -= self.cancel_owned(owner, row[0], budget)
+
+    # --- slot moves --------------------------------------------------------------------------
+
+    def export_slots(self, keys: Iterable[bytes], start: int, end: int) -> Rows:
+        """Return the rows of the tasks and dead letters among `keys` that live in the slots [start, end).
+
+        Cancelled tasks are omitted, so `deletions` does not move.
+        """
+        return [
+            (key, *row)
+            for key in keys
+            if (task := self.find(key)) and start <= task_slot(task) < end and (row := self.rows.get(key))
+        ]
+
+    def adopt(self, rows: Rows) -> None:
+        """Add rows from another shard's `export_slots`, with their ids. This is idempotent.
+
+        The store's revision must reach that shard's before the slots are owned, or a deletion would miss these tasks.
+        """
+        for key, revision, data in rows:
+            task = msgspec.msgpack.decode(data, type=StoredTask)
+            if self.rows.get(key) is not None:
+                self.remove(key)
+            if (replaced := self.find_replaced(task)) is not None:
+                self.remove(replaced)
+            self.rows.put(key, revision, data)
+            self.index.add(task, key)
+
+    def purge(self, keys: Iterable[bytes], start: int, end: int) -> None:
+        """Remove the tasks among `keys`, including cancelled ones, that live in the released slots [start, end)."""
+        for key in keys:
+            row = self.rows.get(key)
+            if row is not None and start <= task_slot(msgspec.msgpack.decode(row[1], type=Task)) < end:
+                self.remove(key)
