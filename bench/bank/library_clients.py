@@ -14,7 +14,7 @@ import asyncpg
 import quorate
 from bank.cases import ADD_SQL, MAX_AGE_S, READ_SQL, LatencyStats, pick_accounts
 from bank.classes import Account, transfer
-from quorate.client.objects import Consistency
+from quorate.client.objects.client import Consistency
 
 
 async def run_load(requests: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> LatencyStats:

@@ -20,7 +20,7 @@ from quorate._version import __version__ as __version__
 
 if TYPE_CHECKING:
     from quorate.client.async_client import AsyncClient
-    from quorate.client.objects import AsyncObjects, Objects
+    from quorate.client.objects.client import AsyncObjects, Objects
     from quorate.client.recipes.job import AsyncJob, Job
     from quorate.client.recipes.lock import AsyncLock, Lock
     from quorate.client.recipes.queue import PartiallyEnqueued, QueueEmpty
@@ -83,7 +83,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "AsyncClient": "quorate.client.async_client",
         "AsyncJob": "quorate.client.recipes.job",
         "AsyncLock": "quorate.client.recipes.lock",
-        "AsyncObjects": "quorate.client.objects",
+        "AsyncObjects": "quorate.client.objects.client",
         "Replicated": "quorate.statemachine.sync_replicated",
         "Change": "quorate.client.shared.values",
         "Client": "quorate.client.sync_client",
@@ -92,7 +92,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "Job": "quorate.client.recipes.job",
         "Lock": "quorate.client.recipes.lock",
         "Object": "quorate.objects.model.object",
-        "Objects": "quorate.client.objects",
+        "Objects": "quorate.client.objects.client",
         "PartiallyEnqueued": "quorate.client.recipes.queue",
         "QueueEmpty": "quorate.client.recipes.queue",
         "AsyncReplicated": "quorate.statemachine.replicated",

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import pytest
 
 if TYPE_CHECKING:
-    from quorate.client.objects import Objects
+    from quorate.client.objects.client import Objects
     from quorate.lab.simulation.user.runner import Simulate
     from quorate.testing.cluster import Cluster
     from quorate.testing.server import Server
@@ -75,7 +75,7 @@ def quorate_server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPat
 @pytest.fixture
 def quorate_objects(request: pytest.FixtureRequest, quorate_server: Server) -> Iterator[Objects]:
     """Provide a `quorate.Objects` client of `quorate_server`. The `quorate` marker must name the objects."""
-    from quorate.client.objects import Objects
+    from quorate.client.objects.client import Objects
 
     if not _server_options(request).get("objects"):
         pytest.fail("quorate_objects needs a marker such as @pytest.mark.quorate(objects=[Stock])", pytrace=False)

@@ -420,7 +420,7 @@ def test_queue_and_configuration_keep_every_field() -> None:
 
 def test_pydantic_is_not_imported_unless_user_code_imports_it() -> None:
     code = (
-        "import sys, quorate, quorate.client.objects; from quorate.objects.model.loader import UserCode\n"
+        "import sys, quorate, quorate.client.objects.client; from quorate.objects.model.loader import UserCode\n"
         "class Cell(quorate.Object):\n  n: list[int] = []\n  def add(self, n: int | str) -> int: ...\n"
         "UserCode([Cell]); assert not [name for name in sys.modules if 'pydantic' in name.partition('.')[0]]"
     )

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from quorate.client.objects import AsyncObjects
+from quorate.client.objects.client import AsyncObjects
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
@@ -76,7 +76,7 @@ class Site:
 
 @pytest.fixture(autouse=True)
 def fixed_client_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.client.objects._now_ms", lambda: 10**12)  # The nodes correct it.
+    monkeypatch.setattr("quorate.client.objects.client._now_ms", lambda: 10**12)  # The nodes correct it.
 
 
 def test_client_sends_to_the_leader_and_forgets_a_stale_map_and_dropped_shards() -> None:
