@@ -25,7 +25,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import quorate
 from quorate.cli.main import SECTIONS, main
-from quorate.client.objects.client import ERROR_TYPES_BY_CODE
+from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.wire.admin import BackupStatus, GroupStatus, NodeStatus, RouterStatus

@@ -56,7 +56,7 @@ def test_copy_keeps_credentials_and_tls_files(tmp_path: Path, monkeypatch: pytes
     settings = client._context.settings
     assert (settings.user, settings.password) == ("ann", "secret") and "secret" not in repr(settings)
     assert objects._wrapped._urls == ["https://db1:8000"]
-    assert objects._wrapped._auth_headers == {"authorization": "Bearer t"}
+    assert objects._wrapped._sender._nodes.auth_headers == {"authorization": "Bearer t"}
     for context in settings.tls, objects._wrapped._tls:
         context.set_alpn_protocols(["h2"])
         assert asyncio.run(is_accepted(context, directory))

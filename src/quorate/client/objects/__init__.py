@@ -1,1 +1,5 @@
-"""The HTTP client for replicated objects."""
+"""The HTTP client for replicated objects.
+
+Start with `client`, which defines `AsyncObjects` and `Objects`. `sender` retries their requests on the nodes that
+`node_pool` chooses, and `errors` converts error responses to exceptions.
+"""

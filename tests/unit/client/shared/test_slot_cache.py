@@ -76,19 +76,19 @@ class Site:
 
 @pytest.fixture(autouse=True)
 def fixed_client_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.client.objects.client._now_ms", lambda: 10**12)  # The nodes correct it.
+    monkeypatch.setattr("quorate.client.objects.sender._now_ms", lambda: 10**12)  # The nodes correct it.
 
 
 def test_client_sends_to_the_leader_and_forgets_a_stale_map_and_dropped_shards() -> None:
     site = Site(sharded_cluster(3, 3))
     site.warm_up()
     assert site.add() == site.leaders() and len(set(site.leaders())) > 1
-    old_token = site.client._session_token
+    old_token = site.client._sender._session_token
     assert len(old_token.indexes) == 3
     site.cluster.reshard(2)
     site.warm_up()
     assert site.add() == site.leaders()
-    assert len(site.client._session_token.indexes) == 2
+    assert len(site.client._sender._session_token.indexes) == 2
 
     async def read_with_old_token() -> str:
         response = await HttpClient(node_host(0), 8000).request("GET", "/cell/00", {"quorate-token": str(old_token)})

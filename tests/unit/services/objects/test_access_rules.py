@@ -131,7 +131,7 @@ def test_object_error_keeps_its_attributes_and_advances_the_session(server: quor
     with quorate.Objects(server.objects) as client:
         with pytest.raises(Declined, match=r"2\.50 is too much") as caught:
             client.call(Vault.pay, "a")
-        assert client._wrapped._session_token.index_of(0) >= written > 0
+        assert client._wrapped._sender._session_token.index_of(0) >= written > 0
     expected = {"amount": Decimal("2.50"), "cards": ("visa",), "limit": Decimal("0.10"), "reason": {"code": 7}}
     assert vars(caught.value) == expected
 

@@ -287,7 +287,7 @@ def test_client_sends_no_write_to_a_node_that_has_stopped_responding() -> None:
 
 def test_client_resends_a_read_but_never_a_write(healthy: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     now_ms = healthy.cluster.time_ms()
-    monkeypatch.setattr("quorate.client.objects.client._now_ms", lambda: now_ms)
+    monkeypatch.setattr("quorate.client.objects.sender._now_ms", lambda: now_ms)
     client = quorate.AsyncObjects([*healthy.urls.values()])
 
     def view(self: object) -> None: ...
@@ -313,7 +313,7 @@ def test_client_does_not_resend_after_a_gateway_timeout(healthy: Site, monkeypat
 
 def test_client_reports_a_lost_session_once(healthy: Site) -> None:
     client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
-    client._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
+    client._sender._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
     with pytest.raises(quorate.SessionLost):
         healthy.run(client.call(Cart.view, "again"))
     assert healthy.run(client.call(Cart.view, "again")) == 1
@@ -335,7 +335,7 @@ def test_client_learns_where_the_replicas_are() -> None:
     assert any(0 not in nodes for nodes in holders)
     for receiver, nodes in zip(site.receivers(), holders, strict=True):
         assert receiver in nodes and (receiver == 0 or 0 not in nodes)
-    page = body_of(site.send(0, "GET /cart", token=str(client._causal_session.token(None))))
+    page = body_of(site.send(0, "GET /cart", token=str(client._sender._causal_session.token(None))))
     assert [item["key"] for item in page["objects"]] == sorted(keys)
 
 

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import quorate
-from quorate.client import objects
+from quorate.client.objects import sender
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES, MAX_TASKS_PER_COMMIT
 from quorate.objects.model.loader import UserCode
@@ -215,7 +215,7 @@ def test_long_client_timeout_is_accepted(server: quorate.Server) -> None:
 
 
 def test_transaction_that_times_out_raises_refused(server: quorate.Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "MIN_DEADLINE_MARGIN_S", 2.0)
+    monkeypatch.setattr(sender, "MIN_DEADLINE_MARGIN_S", 2.0)
     raises_timeout = pytest.raises(quorate.Refused, match="the request timed out")
     with quorate.Objects(server.objects, timeout=4) as hotel, raises_timeout:
         hotel.run(wait_for_guests, "empty")
@@ -321,7 +321,7 @@ def test_empty_address_list_is_rejected() -> None:
 def test_client_abandons_a_stalled_node_but_waits_for_a_slow_call(
     server: quorate.Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(objects, "PROBE_INTERVAL_S", 0.5)
+    monkeypatch.setattr(sender, "PROBE_INTERVAL_S", 0.5)
     with closing(socket.create_server(("127.0.0.1", 0))) as silent:
         address = "127.0.0.1:{1}".format(*silent.getsockname())
         with quorate.Objects([address, server.objects], timeout=30) as hotel:
@@ -330,7 +330,7 @@ def test_client_abandons_a_stalled_node_but_waits_for_a_slow_call(
 
 
 def test_conflict_error_names_the_contended_object(server: quorate.Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "MIN_DEADLINE_MARGIN_S", 2.0)
+    monkeypatch.setattr(sender, "MIN_DEADLINE_MARGIN_S", 2.0)
     with quorate.Objects(server.objects, timeout=4) as hotel, pytest.raises(quorate.Conflict, match="/room/hot"):
         hotel.run(quarrel, "hot", server.objects)
 

@@ -1,0 +1,127 @@
+"""Converts the error responses of the objects HTTP API to exceptions."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from types import MappingProxyType
+from typing import (
+    Any,
+    Final,
+    get_type_hints,
+)
+
+import msgspec
+
+from quorate.errors import (
+    CallFailed,
+    Conflict,
+    InvalidCommand,
+    ObjectError,
+    ObjectExists,
+    ObjectNotFound,
+    OutcomeUnknown,
+    QuorateError,
+    SessionLost,
+    Unavailable,
+)
+from quorate.net.http1.client import ClientResponse
+from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.objects.model.reflection import decode_custom_type
+from quorate.objects.protocol.task_info import TASK_NOT_FOUND
+
+ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
+    {
+        "not_found": InvalidCommand,
+        "exists": ObjectExists,
+        "failed": CallFailed,
+        "too_long": CallFailed,
+        "conflict": Conflict,
+        "unavailable": Unavailable,
+        "unknown": OutcomeUnknown,
+        "session_lost": SessionLost,
+    }
+)
+"""The exception for each problem code. Any other code is the caller's mistake and raises `InvalidCommand`."""
+
+
+class ProblemBody(msgspec.Struct):
+    """The JSON body of an error response from the HTTP API for replicated objects."""
+
+    code: str
+    detail: str
+    error: str = ""
+    arguments: list[Any] = []
+    attributes: dict[str, msgspec.Raw] = {}
+    now_ms: int = 0
+
+
+class TaskNotFound(QuorateError):
+    """The cluster has no task with the requested id."""
+
+
+def parse_problem(response: ClientResponse) -> ProblemBody:
+    try:
+        return msgspec.json.decode(response.body, type=ProblemBody)
+    except msgspec.DecodeError:
+        if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            return ProblemBody("too_large", response.body.decode(errors="replace").strip())
+        # A proxy also returns 503 when it loses a node that has already received the request.
+        may_have_executed = response.status >= 500 and response.body != TOO_MANY_CONNECTIONS.body
+        return ProblemBody(
+            "unknown" if may_have_executed else "unavailable",
+            f"HTTP status {response.status} without a Quorate error body",
+        )
+
+
+def error_from_problem(problem: ProblemBody) -> QuorateError:
+    """Return the exception to raise for an error response. An `ObjectError` is rebuilt with its original class."""
+    if problem.code == "not_found" and problem.error == ObjectNotFound.__name__:
+        return ObjectNotFound(*problem.arguments)
+    if problem.code == "not_found" and problem.error == TASK_NOT_FOUND:
+        return TaskNotFound(problem.detail)
+    if problem.code != "object_error":
+        return ERROR_TYPES_BY_CODE.get(problem.code, InvalidCommand)(problem.detail)
+    for error_type in _all_subclasses(ObjectError):
+        if error_type.__name__ == problem.error:
+            error = _rebuild_error(error_type, problem.arguments)
+            _restore_attributes(error, problem.attributes)
+            return error
+    return ObjectError(f"{problem.error}: {problem.detail}")
+
+
+def _rebuild_error(error_type: type[ObjectError], arguments: Sequence[Any]) -> ObjectError:
+    with contextlib.suppress(Exception):
+        error = error_type(*arguments)
+        if [*error.args] == arguments:
+            return error
+    # The class's `__init__` transforms its arguments, for example into a message, so bypass it.
+    return error_type.__new__(error_type, *arguments)
+
+
+def _restore_attributes(error: ObjectError, attributes: Mapping[str, msgspec.Raw]) -> None:
+    """Set the attributes that the error had on the server, with their declared types where possible."""
+    hints: dict[str, Any] = {}
+    for declaration in [*(base.__init__ for base in reversed(type(error).__mro__)), type(error)]:  # type: ignore[misc]
+        with contextlib.suppress(NameError, TypeError):
+            hints.update(get_type_hints(declaration))
+    for name, data in attributes.items():
+        if name.startswith("__"):
+            continue
+        value = msgspec.json.decode(data)
+        try:
+            value = msgspec.json.decode(data, type=hints[name], dec_hook=decode_custom_type)
+        except (KeyError, TypeError, msgspec.DecodeError):
+            with contextlib.suppress(KeyError, TypeError, ValueError):
+                if msgspec.json.encode(vars(error)[name]) == bytes(data):
+                    continue  # the constructor has rebuilt it, with its original type
+        with contextlib.suppress(AttributeError):  # a read-only property in this version of the class
+            object.__setattr__(error, name, value)
+
+
+def _all_subclasses(error_type: type[ObjectError]) -> list[type[ObjectError]]:
+    """Return all direct and indirect subclasses, most recently defined first."""
+    return [
+        subclass for child in reversed(error_type.__subclasses__()) for subclass in [*_all_subclasses(child), child]
+    ]

@@ -1,0 +1,346 @@
+"""Sends the requests of the replicated-object client, and retries them while that is safe.
+
+A request for a strongly consistent object carries an idempotency key, and is retried until its outcome is known.
+Replicas of an eventually consistent object cannot recognize a retry, so a write to one moves to another node only if it
+was certainly not executed. A frozen or powered-off machine does not close its connections, and a write that is sent to
+it has an unknown outcome. The client therefore pings a node before such a write, unless the node has just responded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Mapping
+from functools import partial
+from http import HTTPStatus
+from random import SystemRandom
+from types import MappingProxyType
+from typing import (
+    Final,
+    get_args,
+)
+
+import msgspec
+
+from quorate.client.objects.errors import error_from_problem, parse_problem
+from quorate.client.objects.node_pool import PROBE_INTERVAL_S, EventualConsistency, NodePool
+from quorate.client.shared.causal_session import CausalSession
+from quorate.client.shared.config import (
+    validate_timeout,
+)
+from quorate.errors import (
+    ClientClosed,
+    OutcomeUnknown,
+    QuorateError,
+    Unavailable,
+)
+from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
+from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.objects.protocol.causal_token import parse_client_token
+from quorate.objects.protocol.messages import NO_DEDUPLICATION
+from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
+from quorate.objects.protocol.session_token import NO_TOKEN
+from quorate.objects.protocol.slots import key_slot, primary_slot
+from quorate.objects.protocol.task_info import TASK_GONE
+
+INITIAL_BACKOFF_S: Final = 0.02
+MAX_BACKOFF_S: Final = 0.5
+MAX_SILENCE_S: Final = 1.0
+"""A write that cannot be resent is preceded by a ping if the node's last response is older than this."""
+MIN_DEADLINE_MARGIN_S: Final = 0.1
+"""The timeout that is sent to a node is at least this much shorter than the client's own, so that the node's definite
+response arrives in time. A node checks its deadlines every 50 ms, and the response needs time to travel. The margin is
+capped at half of the timeout.
+"""
+DEADLINE_MARGIN_RATIO: Final = 0.03
+"""The margin as a fraction of the timeout, used if that is larger than `MIN_DEADLINE_MARGIN_S`."""
+
+REQUIRE_LEADER: Final[Mapping[str, str]] = MappingProxyType({"quorate-require-leader": "true"})
+"""Makes a node without a leader reject a request immediately, which leaves time to try the other nodes."""
+
+
+class _Attempt(msgspec.Struct, frozen=True):
+    """A request that is in flight to one node."""
+
+    node: HttpClient
+    timeout: asyncio.Timeout
+    needs_leader: bool
+    can_resend: bool
+
+
+class RequestSender:
+    """Retries one client's requests until their deadline, and keeps the session tokens from their responses."""
+
+    def __init__(self, nodes: NodePool, timeout_s: float, eventual_level: str) -> None:
+        """Raises `ValueError` if the timeout or the default level of eventually consistent classes is invalid."""
+        self._nodes: Final = nodes
+        self._read_count = 0
+        self._timeout_s = validate_timeout(timeout_s)
+        self._margin_s = min(self._timeout_s / 2, max(MIN_DEADLINE_MARGIN_S, DEADLINE_MARGIN_RATIO * self._timeout_s))
+        self._session_token = NO_TOKEN
+        self._eventual_level = eventual_level
+        if self._eventual_level not in get_args(EventualConsistency):
+            raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
+        self._causal_session = CausalSession()
+        self._clock_offset_ms = 0
+        self._random = SystemRandom()
+        self._in_flight: set[asyncio.Timeout] = set()
+        self._probes: dict[tuple[HttpClient, bool], asyncio.Task[bool]] = {}
+
+    async def close(self) -> None:
+        for probe in self._probes.values():
+            probe.cancel()
+        await self._nodes.close()
+
+    def read(self, path: str, key: str, level: str) -> Awaitable[ClientResponse]:
+        """Read from a strongly consistent class. Weak reads are spread over all nodes in round-robin order."""
+        headers = {"quorate-consistency": level}
+        if level == "strong":
+            return self.request("GET", path, key, headers, b"")
+        self._read_count += 1
+        return self.request(
+            "GET", path, key, {**headers, "quorate-token": str(self._session_token)}, b"", self._read_count
+        )
+
+    async def request(
+        self, method: str, path: str, key: str, headers: Mapping[str, str], body: bytes, start_index: int | None = None
+    ) -> ClientResponse:
+        """Send a request, retrying on other nodes until one gives a definite response or the timeout expires.
+
+        `key` is the object's key, and is empty for a transaction or a listing. `start_index` selects the first node to
+        try for a read that needs no leader. With `None`, the request goes to the node that responded last. The leader
+        of the request's shard, if it is known, takes precedence over both.
+        """
+        if self._nodes.is_closed:
+            raise ClientClosed("the client is closed")
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._timeout_s
+        request_id, attempts, backoff_s = self._new_request_id(), 0, INITIAL_BACKOFF_S
+        last_error: QuorateError = Unavailable("no node could be contacted in time")
+        may_have_executed, reported_outage = False, ""
+        # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
+        while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
+            attempts += 1
+            slot = _slot_of(method, key, body, request_id) if self._nodes.slots and attempts == 1 else None
+            node = self._nodes.choose(slot, start_index if attempts == 1 else None)
+            node_timeout_s = min(remaining_s - self._margin_s, MAX_TIMEOUT_S)
+            if start_index is not None and attempts < len(self._nodes):
+                # This read needs no leader, but a partitioned node may never catch up far enough to serve it.
+                node_timeout_s = min(node_timeout_s / 2, PROBE_INTERVAL_S)
+            base_headers = {
+                **(REQUIRE_LEADER if start_index is None else {}),
+                **self._nodes.auth_headers,
+                "content-type": "application/json",
+                "idempotency-key": request_id,
+                # Marks the request as a retry only if an earlier attempt may have been executed.
+                "quorate-attempt": "2" if may_have_executed else "1",
+                "quorate-timeout": f"{node_timeout_s:.3f}",
+            }
+            try:
+                response = await self._send(node, method, path, {**base_headers, **headers}, body, deadline_s)
+            except OSError as error:  # includes TimeoutError
+                self._nodes.avoid(node)
+                last_error = _connection_error(node, error, reported_outage)
+                may_have_executed |= _was_sent(error)
+            else:
+                if response.status == 200:
+                    self._nodes.discover_if_due(node, loop.time())
+                    return response
+                problem = parse_problem(response)
+                last_error = error_from_problem(problem)
+                if problem.code == "too_old" and problem.now_ms:
+                    if may_have_executed:
+                        break  # the cluster no longer has the earlier attempt's result
+                    # This machine's clock is wrong, or no node was reachable for a minute.
+                    self._clock_offset_ms = problem.now_ms - _now_ms()
+                    request_id = self._new_request_id()
+                    continue
+                if problem.error == NO_DEDUPLICATION:  # The cluster's class is eventually consistent, unlike ours.
+                    raise _unknown_eventual_write(method, path, "the first attempt was not confirmed")
+                if problem.code not in ("unavailable", "unknown") or problem.error == TASK_GONE:
+                    raise last_error
+                may_have_executed |= problem.code == "unknown"
+                reported_outage = problem.detail
+                if slot is not None:
+                    self._nodes.slots.on_unavailable(slot)
+                self._nodes.discover_if_due(node, loop.time())  # a node without a leader still knows the other nodes
+            if start_index is None or attempts > 1:
+                self._nodes.fail_over()
+            if attempts >= len(self._nodes):
+                await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+        if may_have_executed and method != "GET":
+            reason = _without_outcome(str(last_error))
+            raise OutcomeUnknown(
+                f"{method} {path}: no response within {self._timeout_s:g} s ({reason})"
+            ) from last_error
+        raise last_error
+
+    async def request_eventual(
+        self, method: str, path: str, key: str, level: str | None, body: bytes
+    ) -> ClientResponse:
+        """Send a request for an eventually consistent class, and try other nodes while that cannot apply it twice."""
+        if self._nodes.is_closed:
+            raise ClientClosed("the client is closed")
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._timeout_s
+        level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
+        headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
+        if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
+            headers["quorate-token"] = str(session.token(slot))
+        node = self._nodes.choose_eventual(slot, level)
+        needs_ping = method != "GET" and self._timeout_s > PROBE_INTERVAL_S  # A shorter timeout leaves no time for one.
+        attempts, backoff_s, reported_outage = 0, INITIAL_BACKOFF_S, ""
+        last_error: QuorateError = Unavailable("no node could be contacted in time")
+        while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
+            attempts += 1
+            try:
+                if needs_ping and not node.has_responded_within(MAX_SILENCE_S):
+                    # Each pass over the nodes waits longer, because they may all be slow.
+                    ping_timeout_s = PROBE_INTERVAL_S * math.ceil(attempts / len(self._nodes))
+                    await self._ping(node, min(ping_timeout_s, remaining_s / 2))
+                # A node on the minority side may wait for replicas until its timeout, so leave time for the others.
+                node_timeout_s = (deadline_s - loop.time() - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
+                headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
+                response = await self._send(node, method, path, headers, body, deadline_s, session)
+            except OSError as error:  # includes TimeoutError
+                self._nodes.avoid(node)
+                last_error = _connection_error(node, error, reported_outage)
+                if method != "GET" and _was_sent(error):
+                    raise _unknown_eventual_write(method, path, str(last_error)) from error
+            else:
+                self._nodes.discover_if_due(node, loop.time())
+                if response.status == 200:
+                    if attempts > 1:
+                        self._nodes.prefer_eventual(level, node)
+                    return response
+                problem = parse_problem(response)
+                last_error = error_from_problem(problem)
+                if problem.code == "session_lost" and self._causal_session is session:
+                    self._causal_session = CausalSession()
+                if problem.code not in ("unavailable", "unknown"):
+                    raise last_error
+                if problem.code == "unknown":
+                    if method != "GET":
+                        raise _unknown_eventual_write(method, path, problem.detail)
+                    last_error = Unavailable(problem.detail)
+                reported_outage = problem.detail
+            node = self._nodes.node_after(node)
+            if attempts >= len(self._nodes):
+                await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+        raise last_error
+
+    async def _ping(self, node: HttpClient, timeout_s: float) -> None:
+        """Raise `ConnectionRefusedError`, which means that the request was not sent, unless the node responds."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await node.ping("/-/nodes", self._nodes.auth_headers)
+        except OSError as error:  # includes TimeoutError
+            raise ConnectionRefusedError(str(error)) from error
+
+    async def _send(
+        self,
+        node: HttpClient,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        deadline_s: float,
+        session: CausalSession | None = None,
+    ) -> ClientResponse:
+        """Make one attempt, and learn from the response's headers. Raises `OSError` if there is no response.
+
+        A request for an eventually consistent class passes the session in which it began. Its response repeats that
+        session's token, which must not enter a newer session.
+        """
+        async with asyncio.timeout_at(deadline_s) as timeout:
+            attempt = _Attempt(node, timeout, session is None, session is None or method == "GET")
+            probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
+            self._in_flight.add(timeout)
+            try:
+                response = await node.request(method, path, headers, body)
+            finally:
+                self._in_flight.remove(timeout)
+                probe_timer.cancel()
+        # An error such as "out of stock" also reveals a state that later session reads must not precede.
+        if text := response.headers.get("quorate-token"):
+            token = parse_client_token(text)
+            self._session_token = self._nodes.slots.without_dropped_shards(self._session_token.merge(token.strong))
+            (session or self._causal_session).observe(token.contexts)
+        if (shard := response.headers.get("quorate-shard")) and not self._nodes.is_closed:
+            self._nodes.slots.on_response(node, shard)
+        return response
+
+    def _start_probe(self, attempt: _Attempt) -> None:
+        """Probe a node whose response is overdue.
+
+        The call may just be slow. But a machine that has lost power or is frozen does not close its connections, so
+        only a probe can tell the difference.
+        """
+        if attempt.timeout not in self._in_flight or self._nodes.is_closed:
+            return
+        key = attempt.node, attempt.needs_leader
+        if key not in self._probes:
+            self._probes[key] = asyncio.create_task(self._is_healthy(*key))
+            self._probes[key].add_done_callback(lambda _: self._probes.pop(key))
+        self._probes[key].add_done_callback(partial(self._on_probe_done, attempt))
+
+    async def _is_healthy(self, node: HttpClient, needs_leader: bool) -> bool:
+        """Return whether the node responds, and has a leader if one is needed, so that waiting for it is worthwhile."""
+        headers = {**self._nodes.auth_headers, **(REQUIRE_LEADER if needs_leader else {})}
+        response = await node.probe("/-/nodes", headers, PROBE_INTERVAL_S)
+        if response is None:
+            return False
+        return response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.body == TOO_MANY_CONNECTIONS.body
+
+    def _on_probe_done(self, attempt: _Attempt, probe: asyncio.Task[bool]) -> None:
+        """Schedule another probe if the node is healthy. Otherwise, abort the request so that it is retried."""
+        if probe.cancelled() or attempt.timeout not in self._in_flight:
+            return
+        loop = asyncio.get_running_loop()
+        if probe.result():
+            loop.call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
+        elif attempt.can_resend:
+            attempt.timeout.reschedule(loop.time())
+        else:
+            self._nodes.avoid(attempt.node)  # Only this node can report the outcome, so keep waiting for it.
+
+    def _new_request_id(self) -> str:
+        return make_request_id(_now_ms() + self._clock_offset_ms, self._random.getrandbits(64))
+
+
+def _slot_of(method: str, key: str, body: bytes, request_id: str) -> int | None:
+    """Return the slot whose shard executes a request, or None for a listing, which involves all shards."""
+    if key:
+        return key_slot(key)
+    return primary_slot(body, request_id) if method == "POST" else None
+
+
+def _connection_error(node: HttpClient, error: OSError, reported_outage: str) -> Unavailable:
+    """Return the error for a node that did not respond. An outage that an earlier response described explains more."""
+    message = f"{node.host}: {str(error) or 'no response'}"
+    return Unavailable(f"{reported_outage} (last attempt: {message})" if reported_outage else message)
+
+
+def _was_sent(error: OSError) -> bool:
+    """Return whether a request that failed with this error may have reached the node."""
+    was_connected = error.__context__ is None or NOT_SENT not in error.__context__.args
+    return was_connected and not isinstance(error, ConnectionRefusedError)
+
+
+def _unknown_eventual_write(method: str, path: str, reason: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"{method} {path} may have been executed, and was not sent again, because an eventually consistent object "
+        f"would apply it twice ({_without_outcome(reason)})"
+    )
+
+
+def _without_outcome(reason: str) -> str:
+    """Remove a node's claim that it did not execute the request, because another attempt may have been executed."""
+    return reason.removeprefix("not executed: ")
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
