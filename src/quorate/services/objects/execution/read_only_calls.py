@@ -18,7 +18,6 @@ from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel, Group, ReadInfo
 from quorate.services.common.table import Row
-from quorate.services.objects.execution.json_cache import JsonCache
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.result import (
     STRONG_READ,
@@ -35,6 +34,8 @@ from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.workers.client import WorkerClient
 
+JSON_CACHE_ENTRIES: Final = 10_000
+JSON_CACHE_BYTES: Final = 64 << 20
 READ_RETRY_DELAY_S: Final = 0.05
 """The delay before a read is retried when its consistency level could not be confirmed."""
 
@@ -62,6 +63,32 @@ class _PendingRead:
         self.is_done = False
 
 
+class JsonCache:
+    """A bounded FIFO cache of replicated objects' JSON, so that repeated reads of one revision need no worker."""
+
+    def __init__(self, max_entries: int, max_size_bytes: int) -> None:
+        self._max_entries: Final = max_entries
+        self._max_size_bytes: Final = max_size_bytes
+        self._entries: dict[ObjectName, tuple[int, bytes]] = {}
+        """Maps each object to its revision and its whole state as JSON."""
+        self._size_bytes = 0
+
+    def get(self, target: ObjectName, revision: int) -> bytes | None:
+        cached_revision, body = self._entries.get(target, (0, b""))
+        return body if cached_revision == revision else None
+
+    def put(self, target: ObjectName, revision: int, body: bytes) -> None:
+        self._evict(target)
+        self._entries[target] = revision, body
+        self._size_bytes += len(body)
+        while len(self._entries) > self._max_entries or self._size_bytes > self._max_size_bytes:
+            self._evict(next(iter(self._entries)))
+
+    def _evict(self, target: ObjectName) -> None:
+        _, body = self._entries.pop(target, (0, b""))
+        self._size_bytes -= len(body)
+
+
 class ReadOnlyCalls:
     """Executes read-only calls on replicated objects from this node's replica, at the requested consistency level."""
 
@@ -72,7 +99,7 @@ class ReadOnlyCalls:
         self._gate: Final = gate
         self._pending: Final[dict[_PendingRead, None]] = {}
         self._deadlines: Final = DeadlineQueue(self._expire)
-        self._json_cache: Final = JsonCache()
+        self._json_cache: Final = JsonCache(JSON_CACHE_ENTRIES, JSON_CACHE_BYTES)
 
     def submit(
         self,

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.objects.execution import json_cache
-from quorate.services.objects.execution.json_cache import JsonCache
+from quorate.services.objects.execution.read_only_calls import JsonCache
 
 
-def test_cache_is_bounded_by_entry_count_and_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(json_cache, "MAX_ENTRIES", 3)
-    monkeypatch.setattr(json_cache, "MAX_SIZE_BYTES", 100)
-    cache = JsonCache()
+def test_cache_is_bounded_by_entry_count_and_size() -> None:
+    cache = JsonCache(max_entries=3, max_size_bytes=100)
     names = [ObjectName("thing", key) for key in "abcd"]
 
     def cached_keys() -> str:
