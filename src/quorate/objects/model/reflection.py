@@ -61,7 +61,7 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     version: int
     fields: msgspec.Raw
-    shared: tuple[int, ...] = ()
+    shared: Sequence[int] = ()
     """See `plain_values.shared_positions`. Omitted if nothing is shared."""
 
 

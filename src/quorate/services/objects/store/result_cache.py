@@ -85,7 +85,7 @@ class ResultCache:
         self.opaque_index = Table()
         """Orders the opaque keys in `rows` by commit time."""
         self.renewals = Table()
-        """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index` (see `slot_moves`)."""
+        """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index`."""
         self.opaque_bytes = 0
         """Total size of the results with opaque ids."""
         self.evicted = EvictedRanges()
