@@ -285,8 +285,8 @@ def apply_cluster(store: ClusterStore, commands: Sequence[bytes]) -> object:
 
 def describe_cluster(store: ClusterStore) -> object:
     return {
-        **({"directory": msgspec.to_builtins(store.directory)} if store.directory.version else {}),
-        **({"sharding": msgspec.to_builtins(store.sharding)} if store.sharding.version else {}),
+        "directory": msgspec.to_builtins(store.directory),
+        "sharding": msgspec.to_builtins(store.sharding),
         "cluster_id": store.cluster_id,
         "version": store.version,
         "members": [
@@ -302,24 +302,14 @@ def describe_cluster(store: ClusterStore) -> object:
 # --- objects ---------------------------------------------------------------------------------
 
 
-def encode_slotless(result: CachedResult) -> bytes:
-    """Encode a result as the releases before format 7 did."""
-    return msgspec.msgpack.encode(msgspec.structs.astuple(result)[:4])
-
-
-def encode_callerless(result: CachedResult) -> bytes:
-    """Encode a result as the releases before format 9 did."""
-    return msgspec.msgpack.encode(msgspec.structs.astuple(result)[:6])
-
-
 def objects_commands(version: int) -> list[bytes]:
     apples, pears = (object_key(ObjectName("stock", key)) for key in ("apples", "pears"))
     call = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
     post = Task(TaskSpec(NOW_MS + 6, "https://example.com/hook", b"[1]", (("a", "b"),)), apples)
     timer = TaskSpec(NOW_MS + 7, "/restock", b"{}", is_timer=True)
-    success = (make_result_key(f"{NOW_MS}-request1"), encode_slotless(CachedResult(b"1", None, 11, 12)))
+    success = (make_result_key(f"{NOW_MS}-request1"), msgspec.msgpack.encode(CachedResult(b"1", None, 11, 12)))
     problem = Problem("object_error", "SoldOut", "no pears", b"{}")
-    failure = (make_result_key(f"{NOW_MS}-request2"), encode_slotless(CachedResult(b"", problem, 13)))
+    failure = (make_result_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(CachedResult(b"", problem, 13)))
     first = Commit(((apples, 0),), ((apples, b"10"), (pears, b"20")), (success,), (call, post, post))
     commands: list[Command] = [
         first,
@@ -335,7 +325,7 @@ def objects_commands(version: int) -> list[bytes]:
         EnableOutbound(),
     ]
     resolved, pending, forgotten, committed, aborted = (Attempt(b"%d" % n, 5, NOW_MS + 8) for n in range(5))
-    slotted = (make_result_key(f"{NOW_MS}-request3"), encode_callerless(CachedResult(b"3", slot=5)))
+    slotted = (make_result_key(f"{NOW_MS}-request3"), msgspec.msgpack.encode(CachedResult(b"3", slot=5)))
     named = Task(TaskSpec(NOW_MS + 8, "/stock/pears/rot", b"{}", (), "rot"))
     commands += [
         Prepare(resolved, Commit(((pears, 0),), ((pears, b"30"),), tasks=(named,), slot=5)),
@@ -363,7 +353,7 @@ def slot_move_commands() -> list[Command]:
     plums, opaque = object_key(ObjectName("stock", "plums")), make_result_key("moved")
     slot = object_slot(plums)
     away, back, again = (SlotMove(n, 1 - n % 2, n % 2, slot, slot + 1) for n in (1, 2, 3))
-    result = encode_callerless(CachedResult(b"4", slot=slot))
+    result = msgspec.msgpack.encode(CachedResult(b"4", slot=slot))
     source = SourceState(100, NOW_MS + 1, ((0, NOW_MS - 3),), False)
     return [
         Commit((), ((plums, b"60"),)),

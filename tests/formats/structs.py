@@ -499,7 +499,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     directory.ReplicaSet(nodes=(1,), replica_ids={2: 3}, version=4, reached_version=5),
     directory.GroupRecord(group=1, service="s2", protocol="s3", replica_set=directory.ReplicaSet((4,), {5: 6})),
     directory.GroupDirectory(version=1, next_group=2, groups={}),
-    cluster_store._StateWithDirectory(1, "s2", 3, [], [], {}, {}, directory=directory.GroupDirectory(4)),
     cluster_commands.NodeLabels(host="s1", zone="s2"),
     session_token.SessionToken(version=1, indexes=((2, 3),)),
     group_manager._SavedRecord(group=1, service="s2", protocol="s3", shard=4),
@@ -531,7 +530,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         balanced=(12,),
         pinned=(13,),
     ),
-    cluster_store._StateWithSharding(1, "s2", 3, [], [], {}, {}, sharding=sharding.ShardingState(4)),
     cluster_commands.Recover(
         cluster_id="s1",
         member=cluster_commands.Member(
@@ -583,6 +581,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         ],
         removed={"s22": 23},
         group_versions={24: 25},
+        directory=directory.GroupDirectory(4),
+        sharding=sharding.ShardingState(5),
     ),
     auth_store.AuthState(enabled=True, revision=1, enabled_revision=2),
     auth_records.Permission(kind=1, key=b"b2", range_end=b"b3"),

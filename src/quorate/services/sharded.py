@@ -107,10 +107,6 @@ class RouterHost(Protocol):
         """
         ...
 
-    def format(self) -> int:
-        """Return the format that the cluster has adopted. See `Group.format`."""
-        ...
-
     def now_ms(self) -> int:
         """Return the node's monotonic time in milliseconds."""
         ...

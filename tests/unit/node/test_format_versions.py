@@ -20,7 +20,7 @@ FORMATS = {
     "quorate.consensus.raft.hard_state._VERSION": "the Raft hard state in the WAL has format 1",
     "quorate.consensus.zab.hard_state._VERSION": "the ZAB hard state in the WAL has format 1",
     "quorate.storage.snapshots.FORMAT_VERSION": r"snapshots/0-.*\.snapshot has format 1",
-    "quorate.services.zookeeper.store.snapshot.READABLE_VERSIONS": "the ZooKeeper snapshot has format 3",
+    "quorate.services.zookeeper.store.snapshot.FORMAT_VERSION": "the ZooKeeper snapshot has format 4",
     "quorate.services.membership.store._FORMAT": "the list of members has format 2",
 }
 """Maps each constant that declares a supported format to the error that is expected when the constant is changed."""
@@ -61,7 +61,7 @@ def test_unknown_format_is_named_in_the_error_and_no_file_changes(monkeypatch: p
         with monkeypatch.context() as release:
             if constant == "quorate.common.runtime.format_version.NEWEST":
                 release.setattr("quorate.common.runtime.format_version.OLDEST", NEWEST + 1)
-            release.setattr(constant, (NEWEST + 1,) if constant.endswith("VERSIONS") else NEWEST + 1)
+            release.setattr(constant, NEWEST + 1)
             cluster.start(0)
             cluster.pass_time(1)
         with pytest.raises(UnknownFormatError, match=f"{message}, but Quorate .* use the older release"):

@@ -7,7 +7,6 @@ from typing import TypeVar
 import msgspec
 import pytest
 
-from quorate.common.runtime.format_version import NEWEST
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
 from quorate.services.api import RestorableStore
@@ -57,14 +56,12 @@ def test_etcd_revision_is_bumped_and_marked_compacted(keys: int) -> None:
 
 def test_objects_get_new_revisions_and_outbound_requests_are_paused() -> None:
     original = ObjectsStore()
-    original.cluster_format = NEWEST
     original.apply(SERVICES["objects"].commands(original.cluster_format), NOW_MS)
     revision = original.revision
     original.prepare_restore(1000)
     store = reload_from_snapshot(original)
     assert store.objects.get(b"stock\0apples") == (revision + 1000, b"10")
     assert store.stats()["dead_letters"] == 1
-    store.cluster_format = NEWEST
     store.apply([msgspec.msgpack.encode(RetryTask(f"{NOW_MS}-00000001.1"))], NOW_MS)
     assert (store.stats()["outbound_paused"], store.stats()["outbound_requests"]) == (1, 1)
     store.apply([msgspec.msgpack.encode(EnableOutbound())], NOW_MS)

@@ -228,9 +228,6 @@ class HostedRouter:
         except (ChangeRejectedError, OutcomeUnknownError):
             return False
 
-    def format(self) -> int:
-        return self._environment.host.format()
-
     def now_ms(self) -> int:
         return self._environment.host.now_ms()
 

@@ -93,7 +93,7 @@ def test_group_accepts_only_messages_of_its_own_protocol(group: int, name: str) 
     if GROUPS[group].name == name:
         assert READER.read(body) == items
     else:
-        problem = f"group {group} uses {GROUPS[group].name}, which has no message type '{name}.BarrierRequest'"
+        problem = f"group {group} uses {GROUPS[group].name}, which has no message type '{name}.ReadIndexRequest'"
         with pytest.raises(FrameError, match=problem):
             READER.read(body)
 

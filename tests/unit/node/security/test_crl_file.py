@@ -59,7 +59,7 @@ def test_certificate_can_be_revoked_after_its_renewal(directory: Path, target: s
 
 
 def test_revocations_accumulate_and_errors_change_nothing(directory: Path) -> None:
-    (directory / "crl.pem").unlink()  # An earlier release created none.
+    (directory / "crl.pem").unlink()
     assert "check the number" in certs(directory, "revoke", "--serial", "0a:bc")
     certs(directory, "revoke", "ann", "ann")
     certs(directory, "operator", "bob")

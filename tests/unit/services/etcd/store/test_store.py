@@ -272,6 +272,7 @@ def test_range_compare_checks_every_key_and_treats_empty_range_as_missing_key(st
 
 def test_compares_above_cost_limit_are_rejected(store: EtcdStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.services.etcd.store.txn.MAX_COMPARE_COST", 5)
+    monkeypatch.setattr("quorate.services.etcd.store.txn.MAX_STEPPED_COMPARE_COST", 5)
     for key in (b"a", b"b", b"c"):
         put(store, key, bytes(1024))
     exists = compare(b"a", b"z", target=pb.Compare.VERSION, result=pb.Compare.GREATER)
