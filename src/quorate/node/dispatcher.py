@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine
 from typing import Any, Protocol
 
 from quorate.consensus.api.replica import (
@@ -68,8 +68,8 @@ class MessageDispatcher:
     def __init__(
         self,
         node: ReceivingNode,
-        groups: Mapping[int, ReplicatedGroup],
-        routers: Mapping[int, HostedRouter],
+        groups: dict[int, ReplicatedGroup],
+        routers: dict[int, HostedRouter],
         driver: Driver,
         wal: WriteAheadLog,
         disk_tracker: DiskFullTracker,
