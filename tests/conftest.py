@@ -61,12 +61,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     def rank(item: pytest.Item) -> int:
         directories = set(item.nodeid.partition("::")[0].split("/"))
+        if directories & {"docs", "compat", "e2e", "simulation"}:
+            return 0 if "docs" in directories else 1  # the slowest files
         if item.path in files_with_processes:
-            return 2
-        if directories & {"docs", "simulation"}:
-            return 0  # the slowest files
+            return 3
         if directories & {"checking", "consensus", "storage", "textbook"}:
-            return 3  # short files that do not depend on real time, to run beside the last clusters
-        return 1
+            return 4  # short files that do not depend on real time, to run beside the last clusters
+        return 2
 
     items.sort(key=rank)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import socket
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -45,20 +44,13 @@ def accepts_plaintext_probe(node: Node) -> bool:
         return b"NodeInfo" in connection.recv(1 << 12)
 
 
-@pytest.mark.parametrize(
-    "steps",
-    [(BOTH, TLS), (BOTH, TLS, BOTH, PLAINTEXT)],
-    ids=["enable", "enable-then-disable"],
-)
-def test_cluster_migrates_to_tls_with_rolling_restarts(
-    make_cluster: MakeCluster, tmp_path: Path, steps: Sequence[str]
-) -> None:
+def test_cluster_migrates_to_tls_and_back_with_rolling_restarts(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """Follow the procedure in docs/operations/tls.md."""
     cluster = make_cluster().start()
     issue_certificates(cluster, tmp_path)
     counter = CounterClient(cluster, "/counter")
     with running(counter.write):
-        for mode in steps:
+        for mode in (BOTH, TLS, BOTH, PLAINTEXT):
             for node in cluster.nodes:
                 configure_peer_tls(node, mode, tmp_path)
                 restart(cluster, node)

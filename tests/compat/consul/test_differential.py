@@ -18,6 +18,7 @@ from tests.support.consul.random_requests import (
     put,
 )
 from tests.support.consul.servers import quorate_server, reference_server
+from tests.support.marks import soak
 
 KV_STATE = ("kv/?recurse", "session/list")
 CATALOG_STATE = ("catalog/nodes", "health/state/any", "health/service/web", "health/service/db")
@@ -66,7 +67,7 @@ def check(comparison: Comparison) -> None:
 
 @pytest.mark.parametrize(
     ("area", "seed", "steps"),
-    [("all", 0, 60), *((area, seed, 400) for area in ("kv", "catalog", "agent", "all") for seed in (1, 2))],
+    [("all", 0, 200), *soak(*((area, seed, 400) for area in ("kv", "catalog", "agent", "all") for seed in (1, 2)))],
 )
 def test_random_requests_get_the_same_responses(comparison: Comparison, area: str, seed: int, steps: int) -> None:
     make = RequestGenerator(seed)

@@ -139,7 +139,7 @@ with ProcessPool(1, eval) as pool:
 """
 
 
-@pytest.mark.integration
+@pytest.mark.soak
 @pytest.mark.skipif(build_state(SIMULATOR) is not BuildState.CURRENT, reason="run `quorate compile --simulator`")
 def test_simulator_workers_load_the_compiled_modules_of_their_parent() -> None:
     assert subprocess.check_output([sys.executable, "-c", WORKER_SCRIPT], text=True).strip().endswith(".so")

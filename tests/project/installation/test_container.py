@@ -27,7 +27,7 @@ etcd = "127.0.0.1:{}"
 """
 
 
-@pytest.mark.integration
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(3000)
 def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:

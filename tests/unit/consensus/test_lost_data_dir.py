@@ -18,7 +18,7 @@ from tests.support.consensus.raft_invariants import RaftChecker
 from tests.support.consensus.random_walk import DATA_LOSS_PROFILES, FaultProfile, RandomWalk, walk_until_covered
 from tests.support.consensus.sim_cluster import Envelope, SimCluster
 from tests.support.consensus.zab_invariants import ZabChecker
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 
 def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: int | None = None) -> RandomWalk:
@@ -30,7 +30,7 @@ def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: i
     return walk
 
 
-@pytest.mark.parametrize("min_walks", [1, *integration(3)])
+@pytest.mark.parametrize("min_walks", [1, *soak(3)])
 @pytest.mark.parametrize("profile", DATA_LOSS_PROFILES)
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultProfile, min_walks: int) -> None:

@@ -14,7 +14,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.paxos.ballots import round_of
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols
-from tests.support.marks import integration
+from tests.support.marks import integration, soak
 from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
 
 ELECTION_TIMEOUT_S = 0.3
@@ -57,7 +57,7 @@ def test_stopping_all_nodes_does_not_wait_for_a_leadership_transfer(count: int) 
 
 
 @pytest.mark.parametrize("delay_ms", [0, 1, 2, 5, 20])
-@pytest.mark.parametrize("seed", [0, *integration(1, 2, 3)])
+@pytest.mark.parametrize("seed", [0, *soak(1, 2, 3)])
 def test_stopping_leader_transfers_to_a_node_that_is_not_stopping(seed: int, delay_ms: int) -> None:
     cluster = ZooKeeperCluster(5, seed)
     cluster.start_all()

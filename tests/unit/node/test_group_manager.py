@@ -21,6 +21,7 @@ from quorate.services.membership.store import MembershipResult
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.snapshots import SnapshotStore
+from tests.support.marks import soak
 from tests.support.node.multi_group_cluster import JOURNAL, Cluster, Inbox
 
 
@@ -254,7 +255,7 @@ def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> No
     cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None, 5)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 16))])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 16))])
 def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
     cluster = Cluster(seed=seed)
     random = cluster.random
@@ -386,7 +387,7 @@ def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(clu
     cluster.wait_for(lambda: cluster.nodes[0].members.version == 3 or None)
 
 
-@pytest.mark.integration
+@pytest.mark.soak
 def test_many_groups_survive_a_restart_and_a_membership_change(cluster: Cluster) -> None:
     groups = [cluster.create() for _ in range(256)]
     cluster.lose_power(0)

@@ -93,7 +93,7 @@ def test_backup_round_trip(groups: dict[int, list[bytes]], tmp_path: Path) -> No
     assert Identity.load(disk) is None
 
 
-@pytest.mark.integration
+@pytest.mark.soak
 def test_every_bit_flip_and_truncation_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.storage.backup.CHUNK_BYTES", 100)
     data = encode_backup(SMALL)

@@ -9,10 +9,10 @@ from quorate.consensus.api.quorums import FlexibleQuorum, PhasedQuorum
 from quorate.consensus.paxos import flexible
 from tests.support.consensus.paxos_walk import run_walk
 from tests.support.consensus.random_walk import FAULT_PROFILES, walk_until_covered
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 
-@pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *integration((3, 3), (5, 3))])
+@pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *soak((3, 3), (5, 3))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
 def test_invariants_hold_on_random_walks(nodes: int, min_walks: int, profile: int) -> None:
     required = {"elections": 4, "commits": 20, "reads": 1}
@@ -22,9 +22,7 @@ def test_invariants_hold_on_random_walks(nodes: int, min_walks: int, profile: in
     walk_until_covered((run_walk(nodes, seed, steps=3000).coverage for seed in seeds), required, at_least=min_walks)
 
 
-@pytest.mark.parametrize(
-    ("nodes", "phase_1_size", "phase_2_size"), [(4, 3, 2), *integration((3, 3, 1), (5, 4, 2), (5, 2, 4))]
-)
+@pytest.mark.parametrize(("nodes", "phase_1_size", "phase_2_size"), [(4, 3, 2), *soak((3, 3, 1), (5, 4, 2), (5, 2, 4))])
 def test_invariants_hold_with_flexible_quorums(nodes: int, phase_1_size: int, phase_2_size: int) -> None:
     def quorum_of(configuration: Configuration) -> PhasedQuorum:
         return FlexibleQuorum(tuple(configuration.voters), phase_1_size, phase_2_size)

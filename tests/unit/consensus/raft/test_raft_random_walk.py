@@ -10,7 +10,7 @@ from quorate.consensus.registry import PROTOCOLS
 from tests.support.consensus.invariants import InvariantChecker
 from tests.support.consensus.raft_invariants import RaftChecker
 from tests.support.consensus.random_walk import FAULT_PROFILES, RandomWalk, walk_until_covered
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
     return WalkResult(walk, checker.raft.counts["leadership transfers"])
 
 
-@pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *integration((3, 2), (5, 2))])
+@pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *soak((3, 2), (5, 2))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
 def test_invariants_hold_on_random_walks(nodes: int, min_walks: int, profile: int) -> None:
     required = {"elections": 4, "commits": 30, "reads": 4}

@@ -6,10 +6,10 @@ import pytest
 
 from tests.support.consensus.random_walk import FAULT_PROFILES, walk_until_covered
 from tests.support.consensus.zab_walk import run_walk
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 
-@pytest.mark.parametrize(("nodes", "seeds", "steps"), [(3, 1, 2500), *integration((3, 3, 2500), (5, 2, 3500))])
+@pytest.mark.parametrize(("nodes", "seeds", "steps"), [(3, 1, 2500), *soak((3, 3, 2500), (5, 2, 3500))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
 def test_invariants_hold_on_random_walks(nodes: int, seeds: int, steps: int, profile: int) -> None:
     required = {"elections": 2, "commits": 4}

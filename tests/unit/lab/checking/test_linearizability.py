@@ -11,7 +11,7 @@ from quorate.lab.checking.linearizability import CheckResult, Verdict, check
 from quorate.lab.checking.models import KV, LOCK, MODELS, QUEUE, REGISTER, Model
 from tests.support.checking.brute_force_checker import is_linearizable, random_history
 from tests.support.checking.history_builder import op, with_key
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 RANDOM_HISTORIES = 1500
 """Number of histories per model. A history of five operations takes about 0.1 ms."""
@@ -183,7 +183,7 @@ def test_verdict_of_handwritten_history(model: Model, operations: list[Operation
 
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize(
-    ("size", "histories"), [(5, RANDOM_HISTORIES // 5), (7, RANDOM_HISTORIES // 5), *integration((5, RANDOM_HISTORIES))]
+    ("size", "histories"), [(5, RANDOM_HISTORIES // 5), (7, RANDOM_HISTORIES // 5), *soak((5, RANDOM_HISTORIES))]
 )
 def test_verdict_matches_brute_force_checker(name: str, size: int, histories: int) -> None:
     verdicts = set()

@@ -38,6 +38,7 @@ def test_process_crash_is_detected_immediately_and_power_loss_after_a_timeout(va
     assert all(messages >= 2 for messages in (*killed.election_messages, *power_loss.election_messages))
 
 
+@pytest.mark.soak
 def test_narrow_timeouts_cause_more_failed_elections_across_continents() -> None:
     """In Paxos the highest ballot wins, and the lower ones count as failed elections."""
     normal_timeouts, narrow_timeouts = (
@@ -58,6 +59,7 @@ def test_endless_split_votes_are_reported_as_the_maximum_failover_time() -> None
     assert result.failed_elections[0] > 10
 
 
+@pytest.mark.soak
 def test_zab_has_no_failed_elections_with_narrow_timeouts() -> None:
     assert sum(run_crash_benchmark("zab", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 4, "continents").failed_elections) == 0
 

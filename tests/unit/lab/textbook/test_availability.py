@@ -111,6 +111,7 @@ def test_two_zones_with_a_missing_link_match_exhaustive_enumeration(reach: str) 
 # --- comparison with random sampling, where there are too many states to enumerate ------------------
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("reach", MODELS)
 @pytest.mark.parametrize("coordinator", ["one", "any"])
 def test_twelve_nodes_in_three_zones_match_random_sampling(reach: str, coordinator: str) -> None:

@@ -34,6 +34,7 @@ from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.storage.backup import inspect
+from tests.support.marks import soak
 from tests.support.objects_cluster import Cluster
 
 OPTIONS = RecoveryOptions("e" * 32, "f" * 32, node=0)
@@ -222,7 +223,7 @@ def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: 
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(2, 8))])
+@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 8))])
 def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_total(seed: int, tmp_path: Path) -> None:
     cluster, path = ShardedCluster(seed=seed), tmp_path / "backup"
     for cell in cluster.cells:

@@ -13,12 +13,12 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, NoNode
-from tests.support.marks import integration
+from tests.support.marks import soak
 from tests.support.node.simulated_cluster import ZooKeeperCluster, retry
 from tests.support.node.zookeeper_clients import make_client
 
 
-@pytest.fixture(params=[1, *integration(2, 3)])
+@pytest.fixture(params=[1, *soak(2, 3)])
 def cluster(request: pytest.FixtureRequest) -> Iterator[ZooKeeperCluster]:
     cluster = ZooKeeperCluster(3, seed=request.param)
     cluster.start_all()

@@ -15,7 +15,7 @@ from quorate.node.replication.snapshotter import Snapshotter
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.storage.snapshots import SnapshotReceiver, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog
-from tests.support.marks import integration
+from tests.support.marks import soak
 from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
 
 SMALL_LOG_CACHE = LimitsConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10)
@@ -271,7 +271,7 @@ def test_node_acknowledges_no_unpersisted_entries_after_an_internal_error(monkey
 
 
 @pytest.mark.parametrize("power_loss", [False, True])
-@pytest.mark.parametrize("seed", [0, *integration(1, 2, 3)])
+@pytest.mark.parametrize("seed", [0, *soak(1, 2, 3)])
 def test_applied_pipelined_writes_are_always_a_prefix(seed: int, power_loss: bool) -> None:
     """If the leader fails during pipelined writes, the applied writes of each connection form a prefix without gaps.
 

@@ -15,6 +15,7 @@ from quorate.services.api import FrontendConfig
 from quorate.services.membership.commands import Add, CreateGroup, DropGroup
 from quorate.services.sharded import RouterHost, ShardedService
 from quorate.storage.snapshots import SnapshotStore
+from tests.support.marks import soak
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
@@ -126,7 +127,7 @@ def test_members_that_joined_after_the_snapshot_are_replicas_and_peers_without_a
     assert cluster.nodes[0].members.members.keys() == {0, 1, 2}
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 10))])
 def test_power_loss_keeps_a_prefix_with_every_acknowledged_record(seed: int) -> None:
     cluster, random = LocalLogCluster(seed), Random(seed)
 

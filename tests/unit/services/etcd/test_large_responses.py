@@ -29,7 +29,7 @@ from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster,
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
 from tests.support.etcd.json_client import fetch, send_request
 from tests.support.etcd.store_helpers import encode_command, put
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 READ_ALL = pb.RequestOp(request_range=pb.RangeRequest(**ALL_KEYS))
@@ -42,7 +42,7 @@ def finish_read(pinned_read: PinnedRead) -> ChunkedMessage:
     return ChunkedMessage(pinned_read.parts)
 
 
-@pytest.mark.parametrize("seed", [0, *integration(1, 2)])
+@pytest.mark.parametrize("seed", [0, *soak(1, 2)])
 def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     store = EtcdStore()
@@ -131,7 +131,7 @@ def test_140_mb_response_is_delivered_over_grpc(frontends: ClusterHarness) -> No
     ] * 140
 
 
-@pytest.mark.integration
+@pytest.mark.soak
 def test_400_mb_response_is_delivered_as_json(frontends: ClusterHarness) -> None:
     """The response is larger than the node's total buffer budget for slow clients."""
     request = json_format.MessageToJson(pb.TxnRequest(success=[READ_ALL] * 30))

@@ -47,6 +47,7 @@ def test_there_are_enough_mutants_and_their_names_are_unique() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 8
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_seeds_detect_mutant(mutant: Mutant) -> None:
     process = subprocess.run(

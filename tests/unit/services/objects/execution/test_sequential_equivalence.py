@@ -22,6 +22,7 @@ from quorate.services.objects.execution.result import ObjectReadOptions
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import ObjectsStore
+from tests.support.marks import soak
 from tests.support.objects_cluster import Cluster
 
 Action = Literal["write", "read", "fail", "schedule", "schedule_far", "cancel", "delete"]
@@ -203,7 +204,7 @@ async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> 
     return seen, {body["step"]["id"] for body in bodies}
 
 
-@pytest.mark.parametrize("seed", [0, *[pytest.param(n, marks=pytest.mark.integration) for n in range(1, 20)]])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 20))])
 def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
     group = cluster.nodes.group(cluster.leader)

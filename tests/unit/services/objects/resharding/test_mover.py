@@ -23,6 +23,7 @@ from quorate.services.objects.store.commands import (
     Task,
     object_key,
 )
+from tests.support.marks import soak
 from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
@@ -62,7 +63,7 @@ def test_new_owner_does_not_repeat_a_request_whose_response_was_lost(is_opaque: 
 
 
 @pytest.mark.usefixtures("small_batches")
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])
 def test_growing_and_shrinking_under_load_with_failing_leaders(seed: int) -> None:
     cluster = new_cluster(4, seed=seed)
     router, expected, is_running = cluster.frontend(0), dict.fromkeys(CELLS, 100), True

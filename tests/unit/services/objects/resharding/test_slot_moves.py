@@ -37,6 +37,7 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
+from tests.support.marks import soak
 
 START_MS = 1_800_000_000_000
 OPAQUE_RETENTION_MS = 200_000
@@ -250,7 +251,7 @@ def slots_with_rows(store: ObjectsStore) -> set[int]:
     }
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.integration) for n in range(1, 12))])
+@pytest.mark.parametrize("seed", [0, *soak(*range(1, 12))])
 def test_interrupted_moves_match_one_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "PART_BYTES", 3_000)
     monkeypatch.setattr(slot_index, "BATCH_BYTES", 15_000)

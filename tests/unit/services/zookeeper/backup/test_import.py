@@ -27,7 +27,7 @@ from quorate.services.zookeeper.backup.log_file import read_records
 from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from tests.support.fixtures.process_cluster import MakeCluster, make_cluster
-from tests.support.marks import integration
+from tests.support.marks import soak
 from tests.support.zookeeper.migration import SAMPLE_DIR, TTL_MS, read_tree, tree_of
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -94,7 +94,7 @@ def test_every_snapshot_leads_to_the_tree_of_the_server(directory: Path) -> None
         file.unlink()
 
 
-@pytest.mark.parametrize("seed", [*range(10), *integration(*range(10, 50))])
+@pytest.mark.parametrize("seed", [*range(10), *soak(*range(10, 50))])
 def test_fuzzy_snapshot_is_repaired_by_replay(directory: Path, seed: int) -> None:
     """Write a snapshot as ZooKeeper does, while the transactions of the real log are applied between its znodes."""
     rng = random.Random(seed)
