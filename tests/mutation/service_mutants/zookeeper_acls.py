@@ -33,7 +33,13 @@ MUTANTS: Final = (
     Mutant(
         "writes_keep_first_identities",
         "A permitted write succeeds: credentials that are added after the handshake do not reach the writes",
-        (Change(_CONNECTION, "self.command_prefix = write_prefix(self.session, self.epoch, self.identities)", "pass"),),
+        (
+            Change(
+                _CONNECTION,
+                "self.command_prefix = write_prefix(self.session, self.epoch, self.authenticator.identities)",
+                "pass",
+            ),
+        ),
     ),
     Mutant(
         "only_first_identity_matches",

@@ -21,14 +21,14 @@ MUTANTS: Final = (
         (
             Change(
                 _FRONTEND,
-                """connection.output.append(frame)
+                """connection.replies.output.append(frame)
                         self.counters.events += 1
                         self.scheduler.schedule(connection)
 """,
                 """asyncio.get_running_loop().call_later(
                             0.02,
                             lambda late=connection, event=frame: (
-                                late.is_active() and (late.output.append(event), self.scheduler.schedule(late))
+                                late.is_active() and (late.replies.output.append(event), self.scheduler.schedule(late))
                             ),
                         )
                         self.counters.events += 1

@@ -23,7 +23,7 @@ from quorate.services.api import AuditSink, FrontendConfig, RejectReason
 from quorate.services.settings import ClientLimits
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
-from quorate.services.zookeeper.server.pending_requests import PendingExpiry
+from quorate.services.zookeeper.server.write_batcher import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from tests.support.fake_groups import FakeGroupBase

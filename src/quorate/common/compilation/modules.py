@@ -187,6 +187,8 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.common.expiry",
             "quorate.services.zookeeper.frontend",
             "quorate.services.zookeeper.server.connection",
+            "quorate.services.zookeeper.server.reply_queue",
+            "quorate.services.zookeeper.server.request_buffer",
             "quorate.services.zookeeper.server.scheduler",
             "quorate.services.zookeeper.server.stats",
             "quorate.services.zookeeper.server.storage_quota",

@@ -41,21 +41,15 @@ from quorate.services.zookeeper.reconfig.handler import ReconfigHandler
 from quorate.services.zookeeper.reconfig.publisher import ConfigPublisher
 from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.audit import multi_error
-from quorate.services.zookeeper.server.connection import (
-    REPLY_FRAME_HEADER,
-    REPLY_HEADER_BYTES,
-    Connection,
-    PauseReason,
-    PendingWrite,
-)
+from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
 from quorate.services.zookeeper.server.connection_registry import HANDSHAKE_TIMEOUT_MS, ConnectionRegistry
 from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import encode_event
-from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry, Waiter
+from quorate.services.zookeeper.server.reply_queue import REPLY_FRAME_HEADER, REPLY_HEADER_BYTES
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
-from quorate.services.zookeeper.server.write_batcher import WriteBatcher
+from quorate.services.zookeeper.server.write_batcher import PendingConnect, PendingExpiry, Waiter, WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.store import ZooKeeperStore
@@ -230,7 +224,8 @@ class ZooKeeperFrontend:
                 self._finish_session_command(waiter, error, body)
                 continue
             connection = waiter.connection
-            in_flight = connection.in_flight
+            replies = connection.replies
+            in_flight = replies.in_flight
             if not in_flight or in_flight[0] is not waiter:
                 assert not connection.is_active(), (
                     "a result arrived before the result of an earlier write on the same connection"
@@ -238,16 +233,15 @@ class ZooKeeperFrontend:
                 continue
             in_flight.popleft()
             if waiter.audited is not None:
-                connection.audit_write(waiter, error, body)
-            elif not events and (error or multi_error(body)) == ErrorCode.NO_AUTH:
-                connection.audit_denied_write(waiter)
-            connection.output.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
+                waiter.audit_outcome(error, body)
+            elif not events and connection.audit is not None and (error or multi_error(body)) == ErrorCode.NO_AUTH:
+                connection.audit.record_denied_write(waiter.command)
+            replies.output.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
             if body:
-                connection.output.append(body)
-            if in_flight:
-                if in_flight[0].reply is not None:
-                    connection.release_ready_replies()
-            elif connection.pause_reasons:
+                replies.output.append(body)
+            if in_flight and in_flight[0].reply is not None:
+                replies.release_held()
+            if not in_flight and connection.pause_reasons:
                 connection.unpause(PauseReason.PENDING_WRITES)
             if not connection.is_flush_scheduled:
                 scheduler.schedule(connection)
@@ -306,11 +300,13 @@ class ZooKeeperFrontend:
                 watchers = self.watches.fire(event_type, path)
                 if watchers and acl != OPEN_ACL:
                     # As in ZooKeeper, a one-time watch is used up even if its event is withheld.
-                    watchers = [watcher for watcher in watchers if watcher.identities.allows(acl, Permission.READ)]
+                    watchers = [
+                        watcher for watcher in watchers if watcher.authenticator.identities.allows(acl, Permission.READ)
+                    ]
                 if watchers:
                     frame = encode_event(event_type, path)
                     for connection in watchers:
-                        connection.output.append(frame)
+                        connection.replies.output.append(frame)
                         self.counters.events += 1
                         self.scheduler.schedule(connection)
 
@@ -324,10 +320,7 @@ class ZooKeeperFrontend:
         return connection
 
     def _create_client_connection(self) -> Connection:
-        """Return an audited connection. The console's own connections are not, because the admin API logs them."""
-        connection = Connection(self.context, self.scheduler, self)
-        connection.audit = self.config.audit
-        return connection
+        return Connection(self.context, self.scheduler, self)
 
     def connection_made(self, connection: Connection) -> None:
         self.connections.add(connection)

@@ -477,7 +477,7 @@ def test_reading_pauses_when_backlog_behind_pending_writes_is_full() -> None:
             await asyncio.sleep(0.5)
             (connection,) = cluster.nodes[1].frontend.connections
             assert not connection.is_reading
-            assert len(connection.backlog) < 1 << 20
+            assert len(connection.requests.backlog) < 1 << 20
             cluster.release()
             for number in range(1, 2_001):
                 assert (await raw.reply())[0] == number
@@ -711,7 +711,7 @@ def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
             for number in range(600):
                 assert (await other.call(number, Op.SET_DATA, SetData(path, b"").encode()))[0] == 0
                 await raw.reader.readexactly(2_000)
-            assert connection.is_active() and connection.unsent_bytes > 600_000
+            assert connection.is_active() and connection.replies.unsent_bytes > 600_000
 
     on_uvloop(work)
 

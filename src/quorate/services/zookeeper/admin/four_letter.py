@@ -268,7 +268,7 @@ def _session_of(client: Connection) -> str:
 
 def _describe_connection(client: Connection) -> str:
     """Describe a connection in ZooKeeper's format. The caller adds the closing parenthesis."""
-    queued, received = len(client.in_flight), client.request_count - client.request_count_at_reset
+    queued, received = len(client.replies.in_flight), client.request_count - client.request_count_at_reset
     return f"/{client.peer}[{client.is_reading:d}](queued={queued},recved={received},sent={received - queued}"
 
 
@@ -287,7 +287,7 @@ def _cons(server: ServerView) -> Iterator[str]:
 
 def _crst(server: ServerView) -> Iterator[str]:
     for client in server.connections:
-        client.request_count_at_reset = client.request_count - len(client.in_flight)
+        client.request_count_at_reset = client.request_count - len(client.replies.in_flight)
     yield "Connection stats reset.\n"
 
 

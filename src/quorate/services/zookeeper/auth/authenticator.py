@@ -24,11 +24,14 @@ from typing import Final
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal, Transport, principal_of
 from quorate.net.wire.zookeeper.errors import ErrorCode
+from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
+from quorate.net.wire.zookeeper.protocol import AuthPacket, Op
 from quorate.services.zookeeper.auth import digest_md5
 from quorate.services.zookeeper.auth.subject_name import format_subject
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.store.permissions import MAX_IDENTITIES_BYTES, NO_IDENTITIES, SUPERUSER
 
+AUTHENTICATION_OPS: Final = frozenset((int(Op.AUTH), int(Op.SASL)))
 MAX_IDENTITIES: Final = 32
 """Limits the identities that a client can add to one connection."""
 _NONCE_BYTES: Final = 24
@@ -96,7 +99,19 @@ class Authenticator:
                 raise AuthenticationError(f"the subject of the certificate cannot be read: {error}") from error
             self._add(b"x509", subject.encode())
 
-    def add_credentials(self, scheme: bytes, credentials: bytes | None) -> None:
+    def handle_request(self, op: int, record: bytes) -> bytes:
+        """Handle one of `AUTHENTICATION_OPS`, and return the reply body. Raise `AuthenticationError` if it fails."""
+        reader = JuteReader(record)
+        try:
+            if op == Op.SASL:
+                return pack_buffer(self._continue_sasl(reader.buffer("token") or b""))
+            packet = AuthPacket.decode(reader)
+        except JuteError as error:
+            raise AuthenticationError(str(error)) from error
+        self._add_credentials(packet.scheme, packet.auth)
+        return b""
+
+    def _add_credentials(self, scheme: bytes, credentials: bytes | None) -> None:
         """Handle an auth packet (`addauth`). Raise `AuthenticationError` if it is rejected."""
         if scheme == b"digest" and credentials is not None:
             self._add_digest(credentials)
@@ -122,7 +137,7 @@ class Authenticator:
         if colon and self.principal.auth_method in replaceable:
             self.principal = Principal(user.decode(), AuthMethod.PASSWORD if is_verified else AuthMethod.DIGEST)
 
-    def continue_sasl(self, token: bytes) -> bytes:
+    def _continue_sasl(self, token: bytes) -> bytes:
         """Return the reply to the client's next SASL token. Raise `AuthenticationError` if the exchange fails."""
         nonce, self._nonce = self._nonce, None
         try:

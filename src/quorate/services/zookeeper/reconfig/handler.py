@@ -127,7 +127,7 @@ class ReconfigHandler:
             raise ClusterChangeError(ClusterErrorCode.UNKNOWN, "no leader confirmed the read index")
         if connection.state is not ConnectionState.OPEN:
             raise RequestError(ErrorCode.SESSION_MOVED)
-        if not connection.identities.is_superuser:
+        if not connection.authenticator.identities.is_superuser:
             raise RequestError(ErrorCode.NO_AUTH)
 
     def _audit(self, connection: Connection, request: ReconfigRequest, code: ErrorCode | None, reason: str) -> None:
@@ -141,7 +141,8 @@ class ReconfigHandler:
         outcome = "unknown" if code is None else code.name.lower().replace("_", " ")
         outcome += f": {reason}" if reason else ""
         # Any client can send a request that fails before the permission check, and only denials are rate-limited.
-        if not connection.identities.is_superuser:
-            audit.record_denial("zookeeper", connection.principal, connection.peer, "reconfig", outcome, details)
+        principal = connection.authenticator.principal
+        if not connection.authenticator.identities.is_superuser:
+            audit.record_denial("zookeeper", principal, connection.peer, "reconfig", outcome, details)
         else:
-            audit.record("zookeeper", connection.principal, connection.peer, "reconfig", details, outcome)
+            audit.record("zookeeper", principal, connection.peer, "reconfig", details, outcome)

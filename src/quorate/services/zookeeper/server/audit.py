@@ -1,4 +1,4 @@
-"""Describes ZooKeeper requests and their outcomes for the audit log. Paths are logged, but data never is."""
+"""Records ZooKeeper requests and their outcomes in the audit log. Paths are logged, but data never is."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.net.wire.zookeeper.protocol import MULTI_HEADER, Op, read_acl
 from quorate.services.api import AuditSink
+from quorate.services.zookeeper.auth.authenticator import Authenticator
+from quorate.services.zookeeper.store.commands import read_operation
 
 MAX_LOGGED_OPERATIONS: Final = 20
 """Maximum number of operations that are logged for one multi."""
@@ -51,21 +53,50 @@ class AuditedRequest(NamedTuple):
     """The path, a list of operations for a multi, or `None` if the request is malformed."""
 
 
-def describe_request(audit: AuditSink, op: int, record: bytes) -> AuditedRequest | None:
-    """Return what `audit` records about a request, or `None` if it does not log this operation."""
-    name = (audit.logs_reads and READ_OP_NAMES.get(op)) or (audit.logs_writes and WRITE_OP_NAMES.get(op))
-    return AuditedRequest(name, _describe_target(op, JuteReader(record))) if name else None
+class AuditTrail:
+    """Writes the audit records of one ZooKeeper connection. Denials are recorded whichever requests the log covers."""
 
+    __slots__ = ("_authenticator", "_peer", "sink")
 
-def describe_denial(op: int, record: bytes) -> AuditedRequest:
-    """Return what the audit log records about a request that failed with NO_AUTH, whichever requests it logs."""
-    name = READ_OP_NAMES.get(op) or WRITE_OP_NAMES.get(op)
-    return AuditedRequest(name, _describe_target(op, JuteReader(record))) if name else AuditedRequest(str(op), None)
+    def __init__(self, sink: AuditSink, authenticator: Authenticator, peer: str) -> None:
+        self.sink = sink
+        self._authenticator = authenticator
+        self._peer = peer
 
+    def record_request(self, op: int, record: bytes, code: int) -> None:
+        """Record a request that this node has answered itself."""
+        if (request := self.describe(op, record)) is not None:
+            self.record_outcome(request, code, b"")
+        elif code == ErrorCode.NO_AUTH:
+            self._record_no_auth(op, record)
 
-def describe_denied_reads(reads: Iterable[tuple[int, bytes]]) -> AuditedRequest:
-    """Return what the audit log records about the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
-    return AuditedRequest("multiRead", _truncate(f"{READ_OP_NAMES[op]} {_format_path(path)}" for op, path in reads))
+    def record_denied_write(self, command: bytes) -> None:
+        """Record a write that failed with NO_AUTH, although the audit log does not record all writes."""
+        op, offset = read_operation(command)
+        self._record_no_auth(op, command[offset:])
+
+    def record_denied_reads(self, reads: Iterable[tuple[int, bytes]]) -> None:
+        """Record the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
+        target = _truncate(f"{READ_OP_NAMES[op]} {_format_path(path)}" for op, path in reads)
+        self.record_denial("multiRead", "no auth", target)
+
+    def record_denial(self, operation: str, reason: str, target: object = None) -> None:
+        self.sink.record_denial("zookeeper", self._authenticator.principal, self._peer, operation, reason, target)
+
+    def describe(self, op: int, record: bytes) -> AuditedRequest | None:
+        """Return what the audit log records about a request, or `None` if it does not log this operation."""
+        sink = self.sink
+        name = (sink.logs_reads and READ_OP_NAMES.get(op)) or (sink.logs_writes and WRITE_OP_NAMES.get(op))
+        return AuditedRequest(name, _describe_target(op, JuteReader(record))) if name else None
+
+    def record_outcome(self, request: AuditedRequest, code: int | None, body: bytes) -> None:
+        """Record a request's outcome. `code` is `None` if the outcome is unknown."""
+        principal, outcome = self._authenticator.principal, _describe_outcome(request, code, body)
+        self.sink.record("zookeeper", principal, self._peer, request.operation, request.target, outcome)
+
+    def _record_no_auth(self, op: int, record: bytes) -> None:
+        name = READ_OP_NAMES.get(op) or WRITE_OP_NAMES.get(op)
+        self.record_denial(name or str(op), "no auth", _describe_target(op, JuteReader(record)) if name else None)
 
 
 def _describe_target(op: int, reader: JuteReader) -> object:
@@ -116,7 +147,7 @@ def multi_error(body: bytes) -> int:
     return 0
 
 
-def describe_outcome(request: AuditedRequest, code: int | None, body: bytes) -> str:
+def _describe_outcome(request: AuditedRequest, code: int | None, body: bytes) -> str:
     """Describe a reply with this error code and body. `code` is `None` if the request got no reply."""
     if code is None:
         return "unknown: the connection ended"

@@ -1,76 +1,54 @@
-"""Serves one ZooKeeper connection in request order, without a reply queue: a read pauses parsing until writes finish.
+"""Serves one ZooKeeper connection in request order: a read pauses parsing until the earlier writes have finished.
 
 A connection parses a request only when it can act on it. Writes are submitted to the group as they arrive, and many can
 be in flight. A read is answered immediately from the local store, unless the connection has writes in flight. In that
 case, parsing pauses at the read until the last write is answered, so the read sees all earlier writes of the connection
-and no later ones. Replies are therefore in request order without a reply queue.
+and no later ones. Replies are therefore produced in request order.
 
 Large replies are built in steps (see `scheduler`). Nothing is written to the socket in the meantime, so later
 output stays behind them.
 
-Each reason to pause parsing is a bit in `pause_reasons`. Bytes that arrive during a pause are buffered in `backlog`,
-and the socket is no longer read once the backlog exceeds `MAX_BACKLOG_BYTES`.
+Each reason to pause parsing is a bit in `pause_reasons`. Bytes that arrive during a pause wait in a `RequestBuffer`,
+and the socket is no longer read once its backlog exceeds `MAX_BACKLOG_BYTES`.
 
-Replies are not written immediately. They accumulate in `output`, which the scheduler flushes once per event loop
-iteration.
+Replies are not written immediately. They accumulate in a `ReplyQueue`, which the scheduler flushes once per event loop
+iteration. An `Authenticator` holds the identities of the client, and an `AuditTrail` logs its requests. None of these
+parts refers back to the connection, so a closed connection is freed without the garbage collector.
 """
 
 from __future__ import annotations
 
 import asyncio
 import enum
-from collections import deque
 from collections.abc import Iterator
 from functools import partial
-from struct import Struct
 from typing import Final, Protocol, cast
 
 from quorate.common.runtime.steps import TURN_WORK, Steps
-from quorate.common.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
+from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.net.wire.zookeeper.protocol import (
-    PING_XID,
-    AuthPacket,
-    ConnectRequest,
-    ConnectResponse,
-    Op,
-    ReconfigRequest,
-)
-from quorate.services.api import AuditSink
-from quorate.services.zookeeper.auth.authenticator import AuthenticationError, Authenticator
+from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse, Op, ReconfigRequest
+from quorate.services.zookeeper.auth.authenticator import AUTHENTICATION_OPS, AuthenticationError, Authenticator
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS
-from quorate.services.zookeeper.server.audit import (
-    AuditedRequest,
-    describe_denial,
-    describe_denied_reads,
-    describe_outcome,
-    describe_request,
-)
+from quorate.services.zookeeper.server.audit import AuditedRequest, AuditTrail
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
+from quorate.services.zookeeper.server.reply_queue import LARGE_REPLY_BYTES, REPLY_FRAME_HEADER, ReplyQueue
+from quorate.services.zookeeper.server.request_buffer import (
+    FRAME_HEADER,
+    FRAME_HEADER_AND_PATH_LENGTH,
+    FrameError,
+    RequestBuffer,
+)
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
-from quorate.services.zookeeper.store.commands import EDIT_ZNODE, read_operation, write_prefix
+from quorate.services.zookeeper.store.commands import EDIT_ZNODE, write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Permission
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 
-FRAME_HEADER: Final = Struct(">iii")
-"""Length, xid, operation."""
-FRAME_HEADER_AND_PATH_LENGTH: Final = Struct(">iiii")
-"""The frame header, followed by the length of the path that starts most records."""
-REPLY_FRAME_HEADER: Final = Struct(">iiqi")
-"""Length, xid, zxid, error."""
-REPLY_HEADER_BYTES: Final = 16
-AUTHENTICATION_OPS: Final = frozenset((int(Op.AUTH), int(Op.SASL)))
-PING_FRAME: Final = FRAME_HEADER.pack(8, PING_XID, 11)
-
-MIN_CONNECT_BYTES: Final = 28
-MAX_CONNECT_BYTES: Final = 256
 MAX_BACKLOG_BYTES: Final = 64 << 10
-LARGE_REPLY_BYTES: Final = 16 << 10
-"""Replies of at least this size are passed to the transport separately, to avoid copying them."""
 REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
 QUORUM_OPS: Final = frozenset((*WRITE_OPS, Op.SYNC, Op.CHECK, Op.RECONFIG, Op.DELETE_CONTAINER))
@@ -132,6 +110,12 @@ class PendingWrite:
         self.audited: AuditedRequest | None = None
         """Set while the audit log waits for the write's outcome."""
 
+    def audit_outcome(self, code: int | None, body: bytes = b"") -> None:
+        """Record the outcome in the audit log, at most once. `code` is `None` if the outcome is unknown."""
+        if self.audited is not None and self.connection.audit is not None:
+            self.connection.audit.record_outcome(self.audited, code, body)
+            self.audited = None
+
 
 class ConnectionHost(Protocol):
     """The callbacks through which a ZooKeeper connection reports lifecycle and other rare events to its frontend."""
@@ -164,37 +148,29 @@ class Connection(asyncio.Protocol):
     __slots__ = (
         "audit",
         "authenticator",
-        "backlog",
         "checked_acl_bytes",
         "command_prefix",
         "context",
         "epoch",
         "established_ms",
-        "has_large_reply",
         "has_queued_input",
         "held_input_bytes",
         "host",
-        "identities",
-        "in_flight",
         "is_console",
         "is_flush_scheduled",
         "is_reading",
         "local_session",
-        "needed_bytes",
-        "output",
         "pause_reasons",
         "peer",
-        "pending_pings",
-        "principal",
+        "replies",
         "request_count",
         "request_count_at_reset",
+        "requests",
         "scheduler",
         "session",
         "state",
         "timeout_ms",
         "transport",
-        "unsent_baseline_bytes",
-        "unsent_bytes",
     )
 
     transport: asyncio.Transport
@@ -202,8 +178,8 @@ class Connection(asyncio.Protocol):
     def __init__(
         self, context: ServerContext[Connection], scheduler: ConnectionScheduler, host: ConnectionHost
     ) -> None:
-        self.audit: AuditSink | None = None
-        """Set by the frontend if this connection's requests are logged."""
+        self.audit: AuditTrail | None = None
+        """`None` without an audit log, and for the console, whose requests the admin API logs."""
         self.is_console = False
         """Set by the frontend if this is the console's in-process connection."""
         self.context = context
@@ -212,7 +188,6 @@ class Connection(asyncio.Protocol):
         self.state = ConnectionState.HANDSHAKE
         self.established_ms = context.group.wall_ms()
         self.peer = ""
-        self.principal = ANONYMOUS
         self.session = 0
         self.local_session = 0
         """The id that the client was given in read-only mode. If it is set, `session` stays 0."""
@@ -220,36 +195,23 @@ class Connection(asyncio.Protocol):
         self.timeout_ms = 0
         self.command_prefix = b""
         """The encoded session id, epoch and identities, which start every command of this connection."""
-        self.in_flight: deque[PendingWrite] = deque()
-        self.backlog = bytearray()
-        self.needed_bytes = 0
-        """Parsing cannot make progress until the backlog has this many bytes."""
+        self.requests = RequestBuffer()
+        self.replies: ReplyQueue[PendingWrite] = ReplyQueue(context.store)
         self.pause_reasons = 0
         self.is_reading = True
         self.has_queued_input = False
         """Whether the connection is queued in the input scheduler (`quorate.net.server.input_scheduler`)."""
-        self.output: list[bytes] = []
-        self.has_large_reply = False
-        """Whether `output` contains a reply of at least `LARGE_REPLY_BYTES`."""
         self.is_flush_scheduled = False
         """Whether the connection is in the scheduler's flush queue."""
-        self.unsent_baseline_bytes = 0
-        """The size of the write buffer when the client last made progress. The limit applies to growth beyond this
-        size, because a single reply may be larger than any limit.
-        """
-        self.unsent_bytes = 0
-        """Size of the replies that a slow client has not read yet."""
         self.held_input_bytes = 0
-        """Size of a large backlog. This and `unsent_bytes` count against the shared output budget."""
-        self.pending_pings = 0
+        """Size of a large backlog. This and the unsent replies count against the shared output budget."""
         self.request_count = 0
         self.request_count_at_reset = 0
         """The requests that had been answered at the last `crst` command."""
         self.checked_acl_bytes = 0
         """The size of the long ACLs that were checked since parsing last paused because of them."""
         self.authenticator = Authenticator(context.auth_policy)
-        self.identities = NO_IDENTITIES
-        """A copy of `authenticator.identities` for the hot path. It changes only while no write is in flight."""
+        """Its identities change only while no write is in flight."""
 
     # --- transport callbacks -----------------------------------------------------------------------
 
@@ -261,17 +223,18 @@ class Connection(asyncio.Protocol):
             self.authenticator.identify(transport)
         except AuthenticationError as error:
             self.context.log_throttled("x509", "%s gets no x509 identity: %s", self.peer, error)
-        self.identities, self.principal = self.authenticator.identities, self.authenticator.principal
+        if (sink := self.context.config.audit) is not None and not self.is_console:
+            self.audit = AuditTrail(sink, self.authenticator, self.peer)
         self.host.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.state is not ConnectionState.CLOSED:
             self.state = ConnectionState.CLOSED
-            for write in self.in_flight:
-                self.audit_write(write, None)
-            self.in_flight.clear()
-            self.backlog.clear()
-            self.output.clear()
+            for write in self.replies.in_flight:
+                write.audit_outcome(None)
+            self.replies.in_flight.clear()
+            self.requests.backlog.clear()
+            self.replies.output.clear()
             self.context.input_scheduler.remove(self)
             self.host.connection_lost(self)
 
@@ -281,8 +244,8 @@ class Connection(asyncio.Protocol):
         return self.context.input_scheduler.close_soon(self.transport)
 
     def pause_writing(self) -> None:
-        self.unsent_baseline_bytes = self.transport.get_write_buffer_size()
-        self._update_buffered_bytes(self.unsent_baseline_bytes, self.held_input_bytes)
+        self.replies.reset_unsent(self.transport.get_write_buffer_size())
+        self._update_budget(self.held_input_bytes)
         self.pause(PauseReason.SLOW_CLIENT)
 
     def on_budget_exceeded(self) -> None:
@@ -290,12 +253,13 @@ class Connection(asyncio.Protocol):
         self.fail("unsent", "is the slowest client, and the total buffer limit for all clients is exceeded")
 
     def resume_writing(self) -> None:
-        self._update_buffered_bytes(0, self.held_input_bytes)
+        self.replies.reset_unsent(0)
+        self._update_budget(self.held_input_bytes)
         self.unpause(PauseReason.SLOW_CLIENT)
 
-    def _update_buffered_bytes(self, unsent_bytes: int, held_input_bytes: int) -> None:
-        self.unsent_bytes, self.held_input_bytes = unsent_bytes, held_input_bytes
-        self.context.output_budget.update(self, unsent_bytes + held_input_bytes)
+    def _update_budget(self, held_input_bytes: int) -> None:
+        self.held_input_bytes = held_input_bytes
+        self.context.output_budget.update(self, self.replies.unsent_bytes + held_input_bytes)
 
     def data_received(self, data: bytes) -> None:
         if self.context.input_scheduler.admit(self, data):
@@ -305,20 +269,23 @@ class Connection(asyncio.Protocol):
         """Parse received bytes, or add them to the backlog while parsing is paused or a frame is incomplete."""
         if self.session and self.authenticator.is_admitted:
             self.context.keepalives.active[self.session] = None
-        backlog = self.backlog
+        backlog = self.requests.backlog
         if backlog or self.pause_reasons:
             backlog += data
-            if self.pause_reasons & PauseReason.RECONFIG:
-                self._handle_queued_pings()
+            if self.pause_reasons & PauseReason.RECONFIG and self.state is ConnectionState.OPEN:
+                for _ in range(self.requests.take_pings()):
+                    if self.is_active():
+                        self._ping()
+                        self.scheduler.schedule(self)
             if len(backlog) > MAX_BACKLOG_BYTES:
-                self._update_buffered_bytes(self.unsent_bytes, len(backlog))
-            if self.pause_reasons or len(backlog) < self.needed_bytes:
+                self._update_budget(len(backlog))
+            if self.pause_reasons or len(backlog) < self.requests.needed_bytes:
                 self.update_reading()
                 return
             data = bytes(backlog)
             backlog.clear()
             if self.held_input_bytes:
-                self._update_buffered_bytes(self.unsent_bytes, 0)
+                self._update_budget(0)
         self._parse(data)
 
     # --- parsing -------------------------------------------------------------------------
@@ -333,7 +300,7 @@ class Connection(asyncio.Protocol):
         else:
             return
         if offset < len(data) and self.is_active():
-            self.backlog[:0] = data[offset:] if offset else data
+            self.requests.backlog[:0] = data[offset:] if offset else data
         if self.pause_reasons:
             self.update_reading()
 
@@ -343,47 +310,30 @@ class Connection(asyncio.Protocol):
 
     def _parse_handshake(self, data: bytes) -> int:
         """Handle a connect request or a four-letter command, and return the number of bytes consumed."""
-        self.needed_bytes = 4
+        self.requests.needed_bytes = 4
         if len(data) < 4:
             return 0
-        word = data[:4]
-        if word.decode("latin-1") in FOUR_LETTER_COMMANDS:
+        if data[:4].decode("latin-1") in FOUR_LETTER_COMMANDS:
             if (chunks := self.host.run_four_letter_command(data)) is None:
                 return 0
             self.state = ConnectionState.COMMAND
             self.scheduler.start_task(self._write_command_output(chunks))
             return len(data)
-        if self.principal.is_observer:
-            if (audit := self.context.config.audit) is not None:
-                audit.record_denial("zookeeper", self.principal, self.peer, "connect", OBSERVER_DENIED_MESSAGE)
+        if self.authenticator.principal.is_observer:
+            if self.audit is not None:
+                self.audit.record_denial("connect", OBSERVER_DENIED_MESSAGE)
             self.fail("observer", f"may not open a session: {OBSERVER_DENIED_MESSAGE}")
             return 0
-        length = int.from_bytes(word, "big", signed=True)
-        if not MIN_CONNECT_BYTES <= length <= MAX_CONNECT_BYTES:
-            if all(32 <= byte < 127 or byte in b"\r\n\t" for byte in word):
-                self.fail(
-                    "text",
-                    f"started with {word!r}, which is neither a connect request nor a supported four-letter command",
-                )
-            else:
-                self.fail(
-                    "handshake",
-                    f"started with a frame of {length} bytes, which is not a valid size for a connect request",
-                )
-            return 0
-        self.needed_bytes = 4 + length
-        if len(data) < 4 + length:
-            return 0
         try:
-            request = ConnectRequest.decode(JuteReader(data[4 : 4 + length]))
-        except JuteError as error:
-            self.fail("handshake", f"sent a connect request that cannot be decoded: {error}")
+            request, size = self.requests.read_connect_request(data)
+        except FrameError as error:
+            self.fail(error.kind, error.reason)
             return 0
-        self.needed_bytes = 0
-        self.state = ConnectionState.OPENING
-        self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
-        self.host.open_session(self, request)
-        return 4 + length
+        if request is not None:
+            self.state = ConnectionState.OPENING
+            self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
+            self.host.open_session(self, request)
+        return size
 
     def _write_command_output(self, chunks: Iterator[bytes]) -> Steps[None]:
         """Send one chunk per step, and then close the connection. Unread output counts against the output budget."""
@@ -392,7 +342,7 @@ class Connection(asyncio.Protocol):
                 yield TURN_WORK
             if not self.is_active():
                 return
-            self.output.append(chunk)
+            self.replies.output.append(chunk)
             self.scheduler.schedule(self)
         self.close()
 
@@ -401,14 +351,16 @@ class Connection(asyncio.Protocol):
 
         As in ZooKeeper, any other request ends the connection, even a ping, and these requests are no keep-alives.
         """
-        offset = self.needed_bytes = 0
+        max_frame_bytes = self.context.config.limits.max_request_bytes
+        offset = self.requests.needed_bytes = 0
         while not self.pause_reasons:
             if self.authenticator.is_admitted:
                 return offset + self._parse_requests(data[offset:])
             length, xid, op = FRAME_HEADER.unpack_from(data, offset) if len(data) - offset >= 12 else (0, 0, 0)
             end = offset + 4 + length
-            if end > len(data) or not 8 <= length <= self.context.config.limits.max_request_bytes:
-                self._handle_incomplete_frame(data, offset)
+            if end > len(data) or not 8 <= length <= max_frame_bytes:
+                if problem := self.requests.expect_frame(data, offset, max_frame_bytes):
+                    self.fail("frame", problem)
                 break
             if op in AUTHENTICATION_OPS:
                 self._authenticate(xid, op, data[offset + 12 : end])
@@ -426,13 +378,13 @@ class Connection(asyncio.Protocol):
         """
         context = self.context
         read_znode, zxid = context.store.tree.read, context.store.zxid
-        in_flight = self.in_flight
-        inline_read_op = 4 if self.audit is None or not self.audit.logs_reads else None  # See `_handle_local`.
-        append_output = self.output.append
+        in_flight = self.replies.in_flight
+        inline_read_op = 4 if self.audit is None or not self.audit.sink.logs_reads else None  # See `_handle_local`.
+        append_output = self.replies.output.append
         max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size, readable_acl = len(data), OPEN_ACL  # The last ACL that allowed a read needs no second check.
-        offset = produced_bytes = count = self.needed_bytes = 0
+        offset = produced_bytes = count = self.requests.needed_bytes = 0
         while True:
             if size - offset >= 16:
                 length, xid, op, path_bytes = unpack_header_and_length(data, offset)
@@ -440,11 +392,11 @@ class Connection(asyncio.Protocol):
                 length, xid, op = FRAME_HEADER.unpack_from(data, offset)
                 path_bytes = -1
             else:
-                self._handle_incomplete_frame(data, offset)
-                break
+                length = 0  # The header is incomplete.
             end = offset + 4 + length
             if end > size or length < 8 or length > max_frame_bytes:
-                self._handle_incomplete_frame(data, offset)
+                if problem := self.requests.expect_frame(data, offset, max_frame_bytes):
+                    self.fail("frame", problem)
                 break
             if op == inline_read_op and not in_flight and path_bytes == length - 13:
                 try:
@@ -458,7 +410,7 @@ class Connection(asyncio.Protocol):
                 elif znode.acl != readable_acl and not self.has_permission(znode.acl, Permission.READ):
                     produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
                 elif data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
-                    self.reply(xid, ErrorCode.THROTTLED_OP)
+                    self.replies.add(xid, ErrorCode.THROTTLED_OP)
                 else:
                     readable_acl = znode.acl
                     reply_bytes = 84 + len(znode.data_buffer)
@@ -472,7 +424,7 @@ class Connection(asyncio.Protocol):
                     break
                 write = PendingWrite(self, xid)
                 if self.audit is not None:
-                    write.audited = describe_request(self.audit, op, data[offset + 12 : end])
+                    write.audited = self.audit.describe(op, data[offset + 12 : end])
                 in_flight.append(write)
                 write.command = command = self.command_prefix + data[offset + 8 : end]
                 context.commands.append(command)
@@ -498,7 +450,7 @@ class Connection(asyncio.Protocol):
             if produced_bytes > REPLY_BUDGET_BYTES:
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 break
-        self.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
+        self.replies.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
         self.request_count += count
         context.counters.requests += count
         self.scheduler.schedule(self)
@@ -506,42 +458,13 @@ class Connection(asyncio.Protocol):
 
     def _ping(self) -> None:
         if self.local_session:
-            self.reply(PING_XID, ErrorCode.OK)
+            self.replies.add(PING_XID, ErrorCode.OK)
             return
-        self.pending_pings += 1
+        self.replies.pending_pings += 1
         self.context.keepalives.record_ping(self.session)
-        if self.pending_pings > self.context.config.limits.max_requests_in_flight:
+        if self.replies.pending_pings > self.context.config.limits.max_requests_in_flight:
             self.pause_reasons |= PauseReason.CLOSING
-            self.fail("pings", f"has {self.pending_pings} unanswered pings, which is too many")
-
-    def _handle_queued_pings(self) -> None:
-        """Take the pings out of the backlog, even those behind other requests, and answer them."""
-        backlog, offset = self.backlog, 0
-        if not backlog.endswith(PING_FRAME):
-            return  # Avoid walking through the backlog for every other input.
-        while self.state is ConnectionState.OPEN and offset < len(backlog):
-            if backlog.startswith(PING_FRAME, offset):
-                del backlog[offset : offset + len(PING_FRAME)]
-                self._ping()
-                self.scheduler.schedule(self)
-            else:
-                offset += 4 + int.from_bytes(backlog[offset : offset + 4], "big")
-
-    def _handle_incomplete_frame(self, data: bytes, offset: int) -> None:
-        """Record how many bytes an incomplete frame needs, or abort the connection if its length is invalid."""
-        if len(data) - offset < 4:
-            self.needed_bytes = 4
-            return
-        length = int.from_bytes(data[offset : offset + 4], "big", signed=True)
-        if length < 8:
-            self.fail("frame", f"sent a frame of {length} bytes, but the minimum is 8")
-        elif length > self.context.config.limits.max_request_bytes:
-            self.fail(
-                "frame",
-                f"sent a frame of {length} bytes, but the limit is {self.context.config.limits.max_request_bytes}",
-            )
-        else:
-            self.needed_bytes = 4 + length
+            self.fail("pings", f"has {self.replies.pending_pings} unanswered pings, which is too many")
 
     def _handle_local(self, xid: int, op: int, record: bytes) -> int:
         """Run the handler of a local request while no write is in flight.
@@ -569,20 +492,16 @@ class Connection(asyncio.Protocol):
             )
             code, body = ErrorCode.MARSHALLING_ERROR, b""
         if self.audit is not None:
-            request = describe_request(self.audit, op, record)
-            self._audit(request, code)
-            if request is None and code is ErrorCode.NO_AUTH:
-                self._audit_denial(op, record)
+            self.audit.record_request(op, record, code)
         if isinstance(body, bytes):
-            return self.reply(xid, code, body)
+            return self.replies.add(xid, code, body)
         if body is not None:
             self.pause_reasons |= PauseReason.BUILDING_REPLY
-            output_index = len(self.output)
-            self.output.append(b"")
-            self.scheduler.start_task(self._reply_in_steps(xid, self.context.store.zxid, output_index, body))
+            slot = self.replies.reserve()
+            self.scheduler.start_task(self._reply_in_steps(xid, self.context.store.zxid, slot, body))
             if not self.pause_reasons & PauseReason.BUILDING_REPLY:
                 # The reply was completed in the first step, for example from a cached child list.
-                return sum(map(len, self.output[output_index:]))
+                return sum(map(len, self.replies.output[slot:]))
         return 0
 
     def _handle_read_only(self, xid: int, op: int, record: bytes) -> int:
@@ -593,50 +512,34 @@ class Connection(asyncio.Protocol):
             self.pause_reasons |= PauseReason.CLOSING
             self.close()
         if self.audit is not None:
-            self._audit(describe_request(self.audit, op, record), code)
-        return self.reply(xid, code)
+            self.audit.record_request(op, record, code)
+        return self.replies.add(xid, code)
 
-    def _reply_in_steps(self, xid: int, zxid: int, output_index: int, steps: Steps[ReplyParts]) -> Steps[None]:
-        """Build a reply and put it in its reserved slot in `output`, ahead of any later replies and events."""
+    def _reply_in_steps(self, xid: int, zxid: int, slot: int, steps: Steps[ReplyParts]) -> Steps[None]:
+        """Build a reply and put it in its reserved slot."""
         try:
             while self.is_active():
                 yield next(steps)
         except StopIteration as stop:
             if self.is_active():
-                preceding_frames, *record = stop.value
-                size = REPLY_HEADER_BYTES + sum(map(len, record))
-                self.output[output_index : output_index + 1] = (
-                    preceding_frames,
-                    REPLY_FRAME_HEADER.pack(size, xid, zxid, ErrorCode.OK),
-                    *record,
-                )
-                self.has_large_reply |= size >= LARGE_REPLY_BYTES
+                self.replies.fill(slot, xid, zxid, stop.value)
         self.unpause(PauseReason.BUILDING_REPLY)
         self.scheduler.schedule(self)
 
     def _reject_next_request(self, data: bytes) -> int:
         """Wait for the writes in flight of a moved session, fail the next request with SESSION_MOVED and close."""
-        if self.in_flight:
+        if self.replies.in_flight:
             self.pause_reasons |= PauseReason.PENDING_WRITES
             return 0
         if len(data) < 12:
-            self.needed_bytes = 12
+            self.requests.needed_bytes = 12
             return 0
         length, xid, op = FRAME_HEADER.unpack_from(data)
         if self.audit is not None:
-            self._audit(describe_request(self.audit, op, data[12 : 4 + length]), ErrorCode.SESSION_MOVED)
-        self._close_with_session_moved(xid)
-        return len(data)
-
-    def _close_with_session_moved(self, xid: int) -> None:
-        """Reply with SESSION_MOVED and zxid 0, then close the connection.
-
-        In setWatches, a client asks its next server only for events after the last zxid that it saw. This connection no
-        longer sends events, so it must not advance that zxid.
-        """
-        self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES, xid, 0, ErrorCode.SESSION_MOVED))
-        self.scheduler.schedule(self)
+            self.audit.record_request(op, data[12 : 4 + length], ErrorCode.SESSION_MOVED)
+        self.replies.add_without_zxid(xid, ErrorCode.SESSION_MOVED)
         self.close()
+        return len(data)
 
     # --- authentication and authorization ------------------------------------------------
 
@@ -649,59 +552,30 @@ class Connection(asyncio.Protocol):
             if self.checked_acl_bytes > ACL_BUDGET_BYTES:
                 self.checked_acl_bytes = 0
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
-        return self.identities.allows(acl, permission)
+        return self.authenticator.identities.allows(acl, permission)
 
     def _authenticate(self, xid: int, op: int, record: bytes) -> int:
         """Handle an auth packet or a SASL token, and return the size of the reply."""
-        authenticator, reader, body = self.authenticator, JuteReader(record), b""
         try:
-            if op == Op.SASL:
-                body = pack_buffer(authenticator.continue_sasl(reader.buffer("token") or b""))
-            else:
-                packet = AuthPacket.decode(reader)
-                authenticator.add_credentials(packet.scheme, packet.auth)
-        except (AuthenticationError, JuteError) as error:
-            code = error.code if isinstance(error, AuthenticationError) else ErrorCode.AUTH_FAILED
+            body = self.authenticator.handle_request(op, record)
+        except AuthenticationError as error:
             # The Java client reads a token from every reply during a SASL exchange, even from an error.
-            self._refuse(xid, code, pack_buffer(None) if op == Op.SASL else b"", str(error))
+            self._refuse(xid, error.code, pack_buffer(None) if op == Op.SASL else b"", str(error))
             return 0
-        self.identities, self.principal = authenticator.identities, authenticator.principal
-        self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
-        return self._reply_without_zxid(xid, ErrorCode.OK, body)
+        self.command_prefix = write_prefix(self.session, self.epoch, self.authenticator.identities)
+        self.scheduler.schedule(self)
+        return self.replies.add_without_zxid(xid, ErrorCode.OK, body)
 
     def _refuse(self, xid: int, code: int, body: bytes, reason: str) -> None:
         """Report a failed authentication and close the connection, ignoring any requests that follow."""
         self.context.log_throttled("auth", "closing %s: authentication failed: %s", self.peer, reason)
         if self.audit is not None:
-            self.audit.record_denial("zookeeper", self.principal, self.peer, "authenticate", reason)
-        self._reply_without_zxid(xid, code, body)
+            self.audit.record_denial("authenticate", reason)
+        self.replies.add_without_zxid(xid, code, body)
         self.pause_reasons |= PauseReason.CLOSING
         self.close()
 
-    def _reply_without_zxid(self, xid: int, code: int, body: bytes) -> int:
-        """Queue a reply with zxid 0, and return its size in bytes.
-
-        A reconnecting client authenticates before it restores its watches, so it must not advance its last zxid yet.
-        """
-        self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES + len(body), xid, 0, code) + body)
-        self.scheduler.schedule(self)
-        return len(self.output[-1])
-
     # --- replies -------------------------------------------------------------------------
-
-    def reply(self, xid: int, code: int, body: bytes = b"") -> int:
-        """Queue a reply with the store's current zxid, and return its size in bytes."""
-        self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES + len(body), xid, self.context.store.zxid, code))
-        self.output.append(body)
-        self.has_large_reply |= len(body) >= LARGE_REPLY_BYTES
-        self.scheduler.schedule(self)
-        return REPLY_HEADER_BYTES + 4 + len(body)
-
-    def reply_pings(self) -> None:
-        """Reply to all pending pings, after the leader has confirmed the session."""
-        for _ in range(self.pending_pings):
-            self.reply(PING_XID, ErrorCode.OK)
-        self.pending_pings = 0
 
     def sync(self, xid: int, body: bytes) -> None:
         """Reply to a sync once this node has reached the read index. Parsing is paused until then."""
@@ -710,9 +584,11 @@ class Connection(asyncio.Protocol):
 
     def _finish_sync(self, xid: int, body: bytes, is_confirmed: bool) -> None:
         if self.state is ConnectionState.MOVED:
-            self._close_with_session_moved(xid)
+            self.replies.add_without_zxid(xid, ErrorCode.SESSION_MOVED)
+            self.close()
         elif self.state is ConnectionState.OPEN and is_confirmed:
-            self.reply(xid, ErrorCode.OK, body)
+            self.replies.add(xid, ErrorCode.OK, body)
+            self.scheduler.schedule(self)
             self.unpause(PauseReason.SYNC_OR_CONNECT)
         elif self.state is ConnectionState.OPEN:
             self.fail("sync", "requested a sync, but no leader confirmed the read index")
@@ -724,7 +600,8 @@ class Connection(asyncio.Protocol):
 
     def finish_reconfig(self, xid: int, code: int, body: bytes) -> None:
         if self.state is ConnectionState.OPEN:
-            self.reply(xid, code, body)
+            self.replies.add(xid, code, body)
+            self.scheduler.schedule(self)
             self.unpause(PauseReason.RECONFIG)
         else:
             # The session may have moved after the change began, and SESSION_MOVED would claim that nothing changed.
@@ -732,49 +609,11 @@ class Connection(asyncio.Protocol):
 
     def reject_write(self, write: PendingWrite, code: int) -> None:
         """Fail a write with `code`. If earlier writes are still in flight, the reply is held until they complete."""
-        # Send zxid 0 if the session has moved (see `_close_with_session_moved`) or if the reply is held. The replies
-        # ahead of a held one will have higher zxids, and clients remember the last zxid that they saw.
-        is_deferred = bool(self.in_flight) and self.in_flight[0] is not write
-        zxid = 0 if is_deferred or self.state is ConnectionState.MOVED else self.context.store.zxid
-        write.reply = REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES, write.xid, zxid, code)
-        self.audit_write(write, code)
-        self.release_ready_replies()
-
-    def release_ready_replies(self) -> None:
-        """Move held replies to `output`, up to the first write that is still waiting for its result."""
-        in_flight = self.in_flight
-        while in_flight and (reply := in_flight[0].reply) is not None:
-            self.output.append(reply)
-            in_flight.popleft()
-        if not in_flight:
+        write.audit_outcome(code)
+        self.replies.reject(write, code, self.state is ConnectionState.MOVED)
+        if not self.replies.in_flight:
             self.unpause(PauseReason.PENDING_WRITES)
         self.scheduler.schedule(self)
-
-    def audit_write(self, write: PendingWrite, code: int | None, body: bytes = b"") -> None:
-        """Record a write's outcome in the audit log, at most once. `code` is `None` if the outcome is unknown."""
-        self._audit(write.audited, code, body)
-        write.audited = None
-
-    def audit_denied_write(self, write: PendingWrite) -> None:
-        """Record a write that failed with NO_AUTH, although the audit log does not record all writes."""
-        op, offset = read_operation(write.command)
-        self._audit_denial(op, write.command[offset:])
-
-    def audit_denied_reads(self, reads: list[tuple[int, bytes]]) -> None:
-        """Record the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
-        if self.audit is not None:
-            operation, target = describe_denied_reads(reads)
-            self.audit.record_denial("zookeeper", self.principal, self.peer, operation, "no auth", target)
-
-    def _audit_denial(self, op: int, record: bytes) -> None:
-        if self.audit is not None:
-            operation, target = describe_denial(op, record)
-            self.audit.record_denial("zookeeper", self.principal, self.peer, operation, "no auth", target)
-
-    def _audit(self, request: AuditedRequest | None, code: int | None, body: bytes = b"") -> None:
-        if self.audit is not None and request is not None:
-            outcome = describe_outcome(request, code, body)
-            self.audit.record("zookeeper", self.principal, self.peer, request.operation, request.target, outcome)
 
     # --- session -------------------------------------------------------------------------------------
 
@@ -782,31 +621,24 @@ class Connection(asyncio.Protocol):
         """Bind the connection to its new or attached session, send the connect response and resume parsing."""
         self.session = session
         self.epoch = epoch
-        self.timeout_ms = timeout_ms
-        self.command_prefix = write_prefix(session, epoch, self.identities)
-        self.state = ConnectionState.OPEN
-        self._send_connect_response(
-            ConnectResponse(timeout_ms, session, password, False if has_read_only_flag else None)
-        )
-        self.unpause(PauseReason.SYNC_OR_CONNECT)
+        self.command_prefix = write_prefix(session, epoch, self.authenticator.identities)
+        self._start_serving(ConnectResponse(timeout_ms, session, password, False if has_read_only_flag else None))
 
     def open_read_only(self, local_session: int, timeout_ms: int, password: bytes) -> None:
         """Bind the connection to a local session, send the connect response and resume parsing."""
         self.local_session = local_session
-        self.timeout_ms = timeout_ms
-        self.state = ConnectionState.OPEN
-        self._send_connect_response(ConnectResponse(timeout_ms, local_session, password, True))
+        self._start_serving(ConnectResponse(timeout_ms, local_session, password, True))
+
+    def _start_serving(self, response: ConnectResponse) -> None:
+        self.state, self.timeout_ms = ConnectionState.OPEN, response.timeout_ms
+        self.replies.add_connect_response(response)
+        self.scheduler.schedule(self)
         self.unpause(PauseReason.SYNC_OR_CONNECT)
 
     def reject_session(self, has_read_only_flag: bool) -> None:
         """Send a connect response with timeout 0, which tells the client that its session has expired, and close."""
-        self._send_connect_response(ConnectResponse(0, 0, bytes(16), False if has_read_only_flag else None))
+        self.replies.add_connect_response(ConnectResponse(0, 0, bytes(16), False if has_read_only_flag else None))
         self.close()
-
-    def _send_connect_response(self, response: ConnectResponse) -> None:
-        frame = response.encode()
-        self.output += (len(frame).to_bytes(4, "big"), frame)
-        self.scheduler.schedule(self)
 
     def on_session_moved(self) -> None:
         """Stop serving requests because another connection has attached the session.
@@ -851,18 +683,15 @@ class Connection(asyncio.Protocol):
         if self.pause_reasons or self.state is ConnectionState.CLOSED:
             return
         if self.held_input_bytes:
-            self._update_buffered_bytes(self.unsent_bytes, 0)
-        if len(self.backlog) >= max(self.needed_bytes, 1):
-            size = max(self.needed_bytes, MAX_BACKLOG_BYTES)
-            data = bytes(self.backlog[:size])
-            del self.backlog[:size]
+            self._update_budget(0)
+        if self.requests.is_ready():
             try:
-                self._parse(data)
+                self._parse(self.requests.take(MAX_BACKLOG_BYTES))
             except Exception as error:
                 self.abort()
                 report_contained_error(error)
                 return
-            if len(self.backlog) >= max(self.needed_bytes, 1) and not self.pause_reasons and self.is_active():
+            if self.requests.is_ready() and not self.pause_reasons and self.is_active():
                 # Let other connections run first.
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 self.scheduler.schedule(self)
@@ -874,7 +703,7 @@ class Connection(asyncio.Protocol):
         should_read = not (
             self.has_queued_input
             or pause_reasons & PauseReason.SLOW_CLIENT
-            or (pause_reasons and len(self.backlog) > MAX_BACKLOG_BYTES)
+            or (pause_reasons and len(self.requests.backlog) > MAX_BACKLOG_BYTES)
         )
         if (
             should_read is not self.is_reading
@@ -894,27 +723,16 @@ class Connection(asyncio.Protocol):
         self.is_flush_scheduled = False
         if self.pause_reasons & PauseReason.BUILDING_REPLY:
             return
-        output = self.output
+        replies = self.replies
         if self.state is ConnectionState.CLOSED:
             # Watches are removed incrementally, so a closed connection may still receive events.
-            output.clear()
-        if output:
-            transport = self.transport
-            if self.pause_reasons & PauseReason.SLOW_CLIENT and transport.get_write_buffer_size() < self.unsent_bytes:
-                # The client is reading, only more slowly than its events arrive. The shared output budget still bounds
-                # the buffer.
-                self.unsent_baseline_bytes = transport.get_write_buffer_size()
-            if self.has_large_reply:
-                self.has_large_reply = False
-                transport.writelines(output)
-            else:
-                transport.write(b"".join(output))
-            output.clear()
+            replies.output.clear()
+        if replies.output:
+            replies.write_to(self.transport)
             if self.pause_reasons & PauseReason.SLOW_CLIENT:
-                buffered_bytes = transport.get_write_buffer_size()
-                self._update_buffered_bytes(buffered_bytes, self.held_input_bytes)
-                if buffered_bytes - self.unsent_baseline_bytes > self.context.config.limits.max_output_buffer_bytes:
-                    self.fail("unread", f"has not read {buffered_bytes} bytes of replies")
+                self._update_budget(self.held_input_bytes)
+                if replies.unsent_growth_bytes() > self.context.config.limits.max_output_buffer_bytes:
+                    self.fail("unread", f"has not read {replies.unsent_bytes} bytes of replies")
         if self.state is ConnectionState.CLOSING:
             self.transport.close()
         elif self.pause_reasons & PauseReason.BUDGET_EXHAUSTED:
@@ -940,7 +758,7 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the connection immediately, discarding unwritten output."""
-        self.output.clear()
+        self.replies.output.clear()
         if self.state is not ConnectionState.CLOSED:
             self.state = ConnectionState.CLOSING
             self.transport.abort()

@@ -84,7 +84,7 @@ class ConnectionRegistry:
 
     def outstanding(self) -> int:
         """Return the number of writes in flight on all connections."""
-        return sum(len(connection.in_flight) for connection in self._connections)
+        return sum(len(connection.replies.in_flight) for connection in self._connections)
 
     async def wait_closed(self) -> None:
         """Wait until all connections are closed. Connections that are still open after one second are aborted."""

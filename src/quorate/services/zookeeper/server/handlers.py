@@ -33,12 +33,14 @@ from quorate.net.wire.zookeeper.protocol import (
     WatcherEvent,
     pack_acl,
 )
+from quorate.services.zookeeper.auth.authenticator import Authenticator
+from quorate.services.zookeeper.server.audit import AuditTrail
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.watches import WatchKind
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, sort_in_steps
 from quorate.services.zookeeper.store.descendant_count import MAX_CONCURRENT_COUNTS, count_descendants
-from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.services.zookeeper.store.znode import Znode
 
@@ -78,16 +80,11 @@ class ClientConnection(Protocol):
     context: ServerContext[Any]
     peer: str
     session: int
-    identities: Identities
-
-    def reply(self, xid: int, code: int, body: bytes = b"") -> int:
-        """Queue a response and return its size in bytes."""
+    authenticator: Authenticator
+    audit: AuditTrail | None
 
     def has_permission(self, acl: bytes, permission: int) -> bool:
         """Return whether `acl` grants the client one of the bits in `permission`."""
-
-    def audit_denied_reads(self, reads: list[tuple[int, bytes]]) -> None:
-        """Record the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
 
     def sync(self, xid: int, body: bytes) -> None:
         """Respond once this node has applied all writes that were committed before the call."""
@@ -222,8 +219,8 @@ def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> b
         done = reader.boolean("done")
         reader.int32("err")
         if done:
-            if denied:
-                connection.audit_denied_reads(denied)
+            if denied and connection.audit is not None:
+                connection.audit.record_denied_reads(denied)
             tail = b"".join([*copied, MULTI_END])
             return _build_parts([*parts, tail]) if parts else tail
         request = PathAndWatch.decode(reader)
@@ -280,7 +277,7 @@ def _who_am_i(connection: ClientConnection, xid: int, reader: JuteReader) -> byt
     """List the connection's identities. A digest is reduced to its user name."""
     entries = [
         pack_buffer(scheme) + pack_buffer(name.partition(b":")[0] if scheme == b"digest" else name)
-        for scheme, name in connection.identities.pairs
+        for scheme, name in connection.authenticator.identities.pairs
     ]
     return _INT.pack(len(entries)) + b"".join(entries)
 
@@ -328,7 +325,7 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
         return ()
     frames: list[bytes] = []
     for event_type, path, acl in missed:
-        if connection.identities.allows(acl, Permission.READ):
+        if connection.authenticator.identities.allows(acl, Permission.READ):
             frames.append(encode_event(event_type, path))
         yield 1 + len(acl) // ACL_BYTES_PER_WORK_UNIT
     return (b"".join(frames),)

@@ -12,10 +12,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Protocol
+from typing import Any, Protocol
 
 from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
+from quorate.services.zookeeper.server.reply_queue import ReplyQueue
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 
@@ -23,7 +24,7 @@ class SchedulableConnection(Protocol):
     """The part of a ZooKeeper `Connection` through which the scheduler resumes its parsing and flushes its output."""
 
     is_flush_scheduled: bool
-    has_large_reply: bool
+    replies: ReplyQueue[Any]
 
     def resume(self) -> None:
         """Continue to parse buffered requests."""
@@ -114,11 +115,11 @@ class ConnectionScheduler:
 def _resume_each(connections: list[SchedulableConnection]) -> Steps[None]:
     for connection in connections:
         connection.resume()
-        yield 1_000 if connection.has_large_reply else 1  # A large reply costs its time later, in the flush.
+        yield 1_000 if connection.replies.has_large_reply else 1  # A large reply costs its time later, in the flush.
 
 
 def _flush_each(connections: list[SchedulableConnection]) -> Steps[None]:
     """Flush one connection per step, starting with those that have no large replies."""
-    for connection in sorted(connections, key=attrgetter("has_large_reply")):
+    for connection in sorted(connections, key=attrgetter("replies.has_large_reply")):
         connection.flush()
         yield 1

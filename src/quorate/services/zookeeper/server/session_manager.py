@@ -19,9 +19,8 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server.connection import Connection, ConnectionState
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.context import ServerContext
-from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
-from quorate.services.zookeeper.server.write_batcher import WriteBatcher
+from quorate.services.zookeeper.server.write_batcher import PendingConnect, PendingExpiry, WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 
@@ -244,7 +243,8 @@ class SessionManager:
         for session in ids:
             connection = self._by_session.get(session)
             if connection is not None:
-                connection.reply_pings()
+                connection.replies.answer_pings()
+                self._scheduler.schedule(connection)
 
     def _abort_unconfirmed(self, now_ms: int) -> None:
         """Abort the connections whose sessions may have expired: no leader has confirmed them for a full timeout."""

@@ -7,6 +7,7 @@ lost or withdrawn, the connection's later writes are never submitted.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from quorate.net.wire.zookeeper.protocol import Op
@@ -14,11 +15,31 @@ from quorate.services.api import Cost, Flows
 from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
 from quorate.services.zookeeper.server.context import ServerContext
-from quorate.services.zookeeper.server.pending_requests import Waiter
 from quorate.services.zookeeper.store.commands import read_operation
 
 BYTES_PER_OPERATION: Final = 32
 """The frontend does not decode a multi, so it counts one operation per this many bytes."""
+
+
+@dataclass(slots=True, eq=False)
+class PendingConnect:
+    """A ZooKeeper connect request that is waiting for the command that creates or attaches its session."""
+
+    connection: Connection
+    session: int
+    password: bytes
+    has_read_only_flag: bool
+
+
+@dataclass(slots=True, eq=False)
+class PendingExpiry:
+    """Identifies a ZooKeeper session whose expiry the leader has proposed, while the result is outstanding."""
+
+    session: int
+
+
+Waiter = PendingWrite | PendingConnect | PendingExpiry | None
+"""`None` is used for commands whose result is not needed."""
 
 
 class WriteBatcher:

@@ -283,7 +283,7 @@ def test_resumed_clients_share_a_reply_budget_per_loop_iteration(monkeypatch: py
             def spy_resume(connection: Connection) -> None:
                 nonlocal peak_count
                 original_resume(connection)
-                peak_count = max(peak_count, sum(other.has_large_reply for other in frontend.connections))
+                peak_count = max(peak_count, sum(other.replies.has_large_reply for other in frontend.connections))
 
             monkeypatch.setattr(Connection, "resume", spy_resume)
             cluster.hold()
@@ -309,7 +309,7 @@ def test_repeated_large_child_lists_are_sent_within_the_reply_budget(monkeypatch
 
     def spy_flush(connection: Connection) -> None:
         nonlocal peak_bytes
-        peak_bytes = max(peak_bytes, sum(map(len, connection.output)))
+        peak_bytes = max(peak_bytes, sum(map(len, connection.replies.output)))
         flush(connection)
 
     monkeypatch.setattr(Connection, "flush", spy_flush)
