@@ -50,7 +50,7 @@ MUTANTS: Final = (
     Mutant(
         "reconnect_skips_missed_change",
         "Watches survive reconnection: a change made while the client was disconnected fires no event",
-        (Change(_WATCHES, "elif znode[0] > seen_zxid:", "elif False:"),),
+        (Change(_WATCHES, "elif znode[_MZXID] > seen_zxid:", "elif False:"),),
     ),
     Mutant(
         "reconnect_drops_child_watches",

@@ -120,7 +120,7 @@ MUTANTS: Final = (
         (
             Change(
                 _TREE,
-                "if overlay is not None and path not in overlay and node.stat[:8] <= self._overlay_zxid:",
+                "if overlay is not None and path not in overlay and node.stat[:CZXID_END] <= self._overlay_zxid:",
                 'if overlay is not None and path not in overlay and path == b"/":',
             ),
         ),

@@ -53,7 +53,7 @@ from quorate.services.zookeeper.server.write_batcher import PendingConnect, Pend
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.store import ZooKeeperStore
-from quorate.services.zookeeper.store.tree import EventItem, Result
+from quorate.services.zookeeper.store.tree import EVENT_TYPE_INDEX, EventItem, Result
 
 REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyType(
     {
@@ -210,7 +210,7 @@ class ZooKeeperFrontend:
         scheduler = self.scheduler
         if waiters is None:
             for _, zxid, _, events in results:
-                if events and not (has_no_watches and events[-1][0] < commands.SESSION_OPENED):
+                if events and not (has_no_watches and events[-1][EVENT_TYPE_INDEX] < commands.SESSION_OPENED):
                     self._publish(zxid, events)
             if scheduler.store_waiters:
                 scheduler.resume_store_waiters()
@@ -218,7 +218,7 @@ class ZooKeeperFrontend:
         self.counters.record_completed(len(waiters), self.group.now_ms())
         pack = REPLY_FRAME_HEADER.pack
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):
-            if events and not (has_no_watches and events[-1][0] < commands.SESSION_OPENED):
+            if events and not (has_no_watches and events[-1][EVENT_TYPE_INDEX] < commands.SESSION_OPENED):
                 self._publish(zxid, events)
             if not isinstance(waiter, PendingWrite):
                 self._finish_session_command(waiter, error, body)

@@ -44,7 +44,7 @@ from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
 from quorate.services.zookeeper.store.store import ZooKeeperStore
-from quorate.services.zookeeper.store.znode import Znode
+from quorate.services.zookeeper.store.znode import CZXID_INDEX, Znode
 
 MAX_SCANNED_EPHEMERALS: Final = 50_000
 RECIPE_BY_MARKER: Final[Mapping[bytes, str]] = MappingProxyType(
@@ -173,7 +173,7 @@ class ZnodeBrowser:
                     claims_by_parent.setdefault(match[1], []).append((int(match[3]), match[2], path))
                 elif self._is_kazoo_lease(path) and (lease := self._store.tree.get(path)) is not None:
                     # These leases have no sequence numbers, so the zxid of their creation orders them.
-                    zxid = STAT.unpack(lease.stat)[0]
+                    zxid = STAT.unpack(lease.stat)[CZXID_INDEX]
                     claims_by_parent.setdefault(path.rpartition(b"/")[0], []).append((zxid, LEASE_MARKER, path))
         waiters: dict[bytes, list[bytes]] = {}
         """The path of a semaphore's leases -> the claims of its internal lock."""

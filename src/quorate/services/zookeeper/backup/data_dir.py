@@ -76,7 +76,8 @@ def load_data_dir(data_dir: Path, log_dir: Path | None, *, force: bool, on_progr
     if not snapshots:
         raise DataDirError(f"{data_dir} is not a ZooKeeper data directory: it has no snapshot.* file")
     if not logs_in.samefile(data_dir) and (stray_logs := _list_files(data_dir, "log")):
-        raise DataDirError(f"{stray_logs[-1][1]} is a transaction log outside the log directory {logs_in}")
+        _, newest_file = stray_logs[-1]
+        raise DataDirError(f"{newest_file} is a transaction log outside the log directory {logs_in}")
     modified_ns = [file.stat().st_mtime_ns for _, file in logs]
 
     state, required_zxid, required_by = _load_newest_snapshot(snapshots, on_progress)
@@ -145,7 +146,8 @@ def _load_newest_snapshot(
             raise DataDirError(f"{error}. To use an older snapshot, move this file out of the directory") from error
         state = ReplayedState(tree, file, zxid, digest if end_zxid == zxid else None, warnings)
         return state, *max(snapshots[-1], (end_zxid, file))
-    raise DataDirError(f"{snapshots[-1][1]} is incomplete, and there is no complete snapshot")
+    _, newest_file = snapshots[-1]
+    raise DataDirError(f"{newest_file} is incomplete, and there is no complete snapshot")
 
 
 def _replay_log(

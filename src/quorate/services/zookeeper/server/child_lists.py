@@ -6,7 +6,7 @@ from typing import Final
 
 from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.jute import pack_strings
-from quorate.services.zookeeper.store.znode import Znode
+from quorate.services.zookeeper.store.znode import PZXID_START, Znode
 
 NAME_BATCH_SIZE: Final = 1_000
 """Number of child names that are encoded in one step."""
@@ -42,7 +42,7 @@ class ChildListCache:
 
     def pack(self, path: bytes, znode: Znode) -> Steps[bytes]:
         """Encode the znode's current children for a getChildren reply. All callers get the same `bytes` object."""
-        key = path, znode.stat[-8:]
+        key = path, znode.stat[PZXID_START:]
         child_list = self._lists.pop(key, None) or _ChildListEncoder(znode)
         self._lists[key] = child_list
         if len(self._lists) > MAX_CACHED_LISTS:

@@ -52,13 +52,15 @@ class WriteAges:
     def record(self, zxid: int, now_ms: int) -> None:
         """Note that all writes up to `zxid` have been applied."""
         samples = self._samples
-        if zxid > samples[-1][0]:
+        last_zxid, _ = samples[-1]
+        if zxid > last_zxid:
             samples.append((zxid, now_ms))
         if len(samples) >= self._thin_at:
             kept = samples[:2]
             for index in range(2, len(samples) - 1):
-                next_ms = samples[index + 1][1]
-                if (next_ms - kept[-1][1]) * _AGE_RESOLUTION > now_ms - next_ms:
+                _, kept_ms = kept[-1]
+                _, next_ms = samples[index + 1]
+                if (next_ms - kept_ms) * _AGE_RESOLUTION > now_ms - next_ms:
                     kept.append(samples[index])
             self._samples = [*kept, samples[-1]]
             self._thin_at = len(kept) + _THINNING_INTERVAL

@@ -42,7 +42,7 @@ from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, sort
 from quorate.services.zookeeper.store.descendant_count import MAX_CONCURRENT_COUNTS, count_descendants
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
-from quorate.services.zookeeper.store.znode import Znode
+from quorate.services.zookeeper.store.znode import MZXID_INDEX, PZXID_INDEX, Znode
 
 WRITE_OPS: Final = frozenset(
     int(op)
@@ -315,7 +315,7 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
         if znode is None:
             return None
         fields = STAT.unpack(znode.stat)
-        return fields[1], fields[10], znode.acl
+        return fields[MZXID_INDEX], fields[PZXID_INDEX], znode.acl
 
     missed = yield from watches.restore(
         connection, request.relative_zxid, look_up, request.data, request.exist, request.child

@@ -30,6 +30,11 @@ from quorate.services.zookeeper.store.tree import EventItem
 
 W = TypeVar("W")
 
+# Indexes into the result of `look_up` in `WatchManager.restore`.
+_MZXID: Final = 0
+_PZXID: Final = 1
+_ACL: Final = 2
+
 NODE_CREATED = 1
 NODE_DELETED = 2
 NODE_DATA_CHANGED = 3
@@ -208,8 +213,8 @@ class WatchManager(Generic[W]):
             znode = look_up(path)
             if znode is None:
                 missed.append((NODE_DELETED, path, OPEN_ACL))
-            elif znode[0] > seen_zxid:
-                missed.append((NODE_DATA_CHANGED, path, znode[2]))
+            elif znode[_MZXID] > seen_zxid:
+                missed.append((NODE_DATA_CHANGED, path, znode[_ACL]))
             else:
                 all_added = self._data.add(path, watcher) and all_added
             yield 1
@@ -218,14 +223,14 @@ class WatchManager(Generic[W]):
             if znode is None:
                 all_added = self._data.add(path, watcher) and all_added
             else:
-                missed.append((NODE_CREATED, path, znode[2]))
+                missed.append((NODE_CREATED, path, znode[_ACL]))
             yield 1
         for path in child:
             znode = look_up(path)
             if znode is None:
                 missed.append((NODE_DELETED, path, OPEN_ACL))
-            elif znode[1] > seen_zxid:
-                missed.append((NODE_CHILDREN_CHANGED, path, znode[2]))
+            elif znode[_PZXID] > seen_zxid:
+                missed.append((NODE_CHILDREN_CHANGED, path, znode[_ACL]))
             else:
                 all_added = self._child.add(path, watcher) and all_added
             yield 1

@@ -8,13 +8,13 @@ from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.net.wire.zookeeper.protocol import STAT, EventType
 from quorate.services.zookeeper.store.tree import Result, ZnodeTree, error_result
-from quorate.services.zookeeper.store.znode import Znode
+from quorate.services.zookeeper.store.znode import MZXID_INDEX, Znode
 
 CONFIG_PATH: Final = b"/zookeeper/config"
 
 
 def modified_zxid(znode: Znode) -> int:
-    mzxid: int = STAT.unpack(znode.stat)[1]
+    mzxid: int = STAT.unpack(znode.stat)[MZXID_INDEX]
     return mzxid
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.zookeeper.store.tree import ZnodeTree
-from quorate.services.zookeeper.store.znode import Znode
+from quorate.services.zookeeper.store.znode import CZXID_END, Znode
 
 MAX_CONCURRENT_COUNTS: Final = 16
 """Each count in progress needs memory for every parent in its subtree, and slows down writes."""
@@ -31,7 +31,11 @@ def count_descendants(tree: ZnodeTree, path: bytes, top: Znode, zxid: int) -> St
 
     def add(node_path: bytes, node: Znode) -> None:
         nonlocal total
-        if node_path not in added and node.stat[:8] <= zxid_bytes and (node is top or node_path.startswith(prefix)):
+        if (
+            node_path not in added
+            and node.stat[:CZXID_END] <= zxid_bytes
+            and (node is top or node_path.startswith(prefix))
+        ):
             added.add(node_path)
             total += len(node.children)
 
@@ -49,7 +53,7 @@ def count_descendants(tree: ZnodeTree, path: bytes, top: Znode, zxid: int) -> St
                 parents += [
                     (parent_path + b"/" + name, child)
                     for name in batch
-                    if (child := find(name)) is not None and child.children and child.stat[:8] <= zxid_bytes
+                    if (child := find(name)) is not None and child.children and child.stat[:CZXID_END] <= zxid_bytes
                 ]
                 scanned += len(batch) + _PARENT_COST
                 if scanned >= STEP_ITEMS:

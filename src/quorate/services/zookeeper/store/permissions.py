@@ -124,7 +124,8 @@ class _Grants:
             elif scheme != b"ip":
                 self.by_identity[scheme, name] = self.by_identity.get((scheme, name), 0) | permissions
             elif (network := parse_network(name)) is not None:
-                self.networks.append((network[0], network[1], permissions))
+                address, host_bits = network
+                self.networks.append((address, host_bits, permissions))
 
 
 # Long ACLs have their own small cache, because each can be as large as a request.

@@ -29,13 +29,13 @@ from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, Chunk
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, ZnodeTree
-from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
+from quorate.services.zookeeper.store.znode import CZXID_END, NO_CHILDREN, OWNER_END, OWNER_START, Preimage, Znode
 
 FORMAT_VERSION: Final = 4
 
 _SESSIONS_PER_CHUNK: Final = STEP_ITEMS // 2
 
-_OWNER_FIELD: Final = slice(44, 52)
+_OWNER_FIELD: Final = slice(OWNER_START, OWNER_END)
 _NO_OWNER: Final = bytes(8)
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
@@ -223,7 +223,7 @@ class SnapshotWriter:
             for name in list(parent.children):
                 builder.visited += 1
                 child = parent.children.get(name)
-                if child is not None and child.stat[:8] <= self._zxid_bytes:
+                if child is not None and child.stat[:CZXID_END] <= self._zxid_bytes:
                     child_path = prefix + name
                     if child.children:
                         parents.append((child_path, child))

@@ -29,7 +29,7 @@ from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, Op
+from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, Op
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, ephemeral_events
 from quorate.services.zookeeper.store.commands import (
@@ -47,7 +47,7 @@ from quorate.services.zookeeper.store.commands import (
     read_operation,
     session_event,
 )
-from quorate.services.zookeeper.store.config_znode import clear_config, write_config
+from quorate.services.zookeeper.store.config_znode import clear_config, modified_zxid, write_config
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.frequent_writes import FrequentWrites
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
@@ -296,7 +296,7 @@ class ZooKeeperStore:
         reader = JuteReader(command, offset)
         path, data_buffer, mzxid = reader.string("path"), pack_buffer(reader.buffer("data")), reader.int64("mzxid")
         znode = self.tree.get(path)
-        if znode is None or STAT.unpack(znode.stat)[1] != mzxid:
+        if znode is None or modified_zxid(znode) != mzxid:
             return error_result(ErrorCode.BAD_VERSION, zxid)
         return self.tree.set_data(path, data_buffer, -1, zxid, self.time_ms, identities)
 

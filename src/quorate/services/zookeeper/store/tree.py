@@ -40,8 +40,14 @@ from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER, Identities, Permission
 from quorate.services.zookeeper.store.subtree_quotas import Quota, SubtreeQuotas, subtree_of_stats
 from quorate.services.zookeeper.store.znode import (
+    AVERSION_INDEX,
+    CZXID_END,
+    DATA_LENGTH_END,
+    DATA_LENGTH_START,
     MAX_PATH_BYTES,
     NO_CHILDREN,
+    OWNER_START,
+    VERSION_INDEX,
     Preimage,
     Znode,
     is_valid_name,
@@ -52,6 +58,8 @@ EventItem: TypeAlias = tuple[int, bytes, bytes]
 """(EventType, path, the znode's ACL at the time of the event). The ACL decides which watchers are notified, and it may
 have changed or be gone when the event is delivered.
 """
+EVENT_TYPE_INDEX: Final = 0
+"""The position of the type in an `EventItem`."""
 Result: TypeAlias = tuple[int, int, bytes, tuple[EventItem, ...]]
 """(error code, zxid, encoded reply body, events in the order in which ZooKeeper triggers watches).
 
@@ -241,16 +249,20 @@ class ZnodeTree:
         if (deleted := undo.deleted.get(path)) is not None:
             if undo.events_sent:
                 raise StoreBusy
-            return None if deleted.stat[:8] == undo.zxid_bytes else deleted
+            return None if deleted.stat[:CZXID_END] == undo.zxid_bytes else deleted
         saved = undo.preimages.get(path or b"/")
-        node = self.get(path) if saved is None else Znode(*saved[1][:2], NO_CHILDREN, saved[1][2])
+        if saved is None:
+            node = self.get(path)
+        else:
+            _, (data_buffer, stat, acl) = saved
+            node = Znode(data_buffer, stat, NO_CHILDREN, acl)
         if node is None:
             parent_path, _, name = path.rpartition(b"/")
             node = undo.replaced_children.get(parent_path, NO_CHILDREN).get(name)
             if node is not None and undo.events_sent:
                 raise StoreBusy
             return node
-        is_new = node.stat[:8] == undo.zxid_bytes
+        is_new = node.stat[:CZXID_END] == undo.zxid_bytes
         if undo.events_sent and (is_new or saved is not None):
             raise StoreBusy
         return None if is_new else node
@@ -384,7 +396,7 @@ class ZnodeTree:
         """Save the znode's preimage for the snapshot in progress, if there is one and it needs the znode."""
         overlay = self.overlay
         # The czxid identifies znodes that were created after the snapshot started, possibly at a reused path.
-        if overlay is not None and path not in overlay and node.stat[:8] <= self._overlay_zxid:
+        if overlay is not None and path not in overlay and node.stat[:CZXID_END] <= self._overlay_zxid:
             overlay[path] = (node.data_buffer, node.stat, node.acl)
 
     # --- operations -------------------------------------------------------------------------------------
@@ -489,8 +501,9 @@ class ZnodeTree:
             return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
         flags = SEQUENTIAL if flags == SEQUENTIAL_TTL else 0
         result = self.create(path, data_buffer, acl, flags, 0, zxid, time_ms, True, identities)
-        if result[0] == _OK:
-            created_path = result[3][0][1]
+        error, _, _, events = result
+        if error == _OK:
+            _, created_path, _ = events[0]
             self.ttls[created_path] = ttl_ms
         return result
 
@@ -548,10 +561,11 @@ class ZnodeTree:
 
     def delete_ttl_node(self, path: bytes, mzxid: int, zxid: int) -> Result:
         """Delete the znode at `path` only if it is a TTL node without children whose last write is still `mzxid`."""
-        write = self.last_ttl_write(path)
-        if write is None or write[0] != mzxid:
-            return error_result(ErrorCode.BAD_VERSION, zxid)
-        return self.delete(path, -1, zxid, SUPERUSER)
+        if (write := self.last_ttl_write(path)) is not None:
+            last_mzxid, _ = write
+            if last_mzxid == mzxid:
+                return self.delete(path, -1, zxid, SUPERUSER)
+        return error_result(ErrorCode.BAD_VERSION, zxid)
 
     def last_ttl_write(self, path: bytes) -> tuple[int, int] | None:
         """Return the mzxid and mtime of a TTL node that has no children, or else `None`."""
@@ -611,10 +625,10 @@ class ZnodeTree:
         if self.denies(identities, node, Permission.ADMIN):
             return error_result(ErrorCode.NO_AUTH, zxid)
         fields = list(_unpack_stat(node.stat))
-        aversion = fields[6]
+        aversion = fields[AVERSION_INDEX]
         if expected_version not in (-1, aversion):
             return error_result(ErrorCode.BAD_VERSION, zxid)
-        fields[6] = next_version(aversion)
+        fields[AVERSION_INDEX] = next_version(aversion)
         if self.is_recording:
             self.save_preimage(path, node)
         self.acl_bytes += len(acl) - len(node.acl)
@@ -629,7 +643,7 @@ class ZnodeTree:
             return error_result(_lookup_error(path), zxid)
         if self.denies(identities, node, Permission.READ):
             return error_result(ErrorCode.NO_AUTH, zxid)
-        if expected_version not in (-1, _unpack_stat(node.stat)[4]):
+        if expected_version not in (-1, _unpack_stat(node.stat)[VERSION_INDEX]):
             return error_result(ErrorCode.BAD_VERSION, zxid)
         return (_OK, zxid, b"", _NO_EVENTS)
 
@@ -648,7 +662,7 @@ class ZnodeTree:
             self.save_preimage(path, node)
         self.data_bytes += len(data_buffer) - len(node.data_buffer)
         node.data_buffer = data_buffer
-        node.stat = node.stat[:52] + data_buffer[:4] + node.stat[56:]
+        node.stat = node.stat[:DATA_LENGTH_START] + data_buffer[:4] + node.stat[DATA_LENGTH_END:]
 
     # --- linking and unlinking a child, for operations and for rollback ---------------------------------
 
@@ -684,7 +698,7 @@ class ZnodeTree:
 
 def ephemeral_owner(node: Znode) -> int:
     """Return the id of the session that owns the znode, or 0 if it is not ephemeral."""
-    owner: int = _unpack_owner(node.stat, 44)[0]
+    owner: int = _unpack_owner(node.stat, OWNER_START)[0]
     return owner
 
 

@@ -17,6 +17,22 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+# Byte offsets in `Znode.stat`. They are integers instead of slice objects, so that compiled code inlines them. A zxid
+# is big-endian and not negative, so its bytes compare like its value.
+CZXID_END: Final = 8
+OWNER_START: Final = 44
+OWNER_END: Final = 52
+DATA_LENGTH_START: Final = 52
+DATA_LENGTH_END: Final = 56
+PZXID_START: Final = 60
+
+# Indexes into the result of `STAT.unpack`.
+CZXID_INDEX: Final = 0
+MZXID_INDEX: Final = 1
+VERSION_INDEX: Final = 4
+AVERSION_INDEX: Final = 6
+PZXID_INDEX: Final = 10
+
 Preimage: TypeAlias = tuple[bytes, bytes, bytes]
 """A znode's (data buffer, stat, ACL) from before a change, kept for a rollback or an open snapshot."""
 
