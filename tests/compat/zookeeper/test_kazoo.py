@@ -67,8 +67,8 @@ def test_basic_operations_work(connect: Connect) -> None:
     assert client.sync("/a") == "/a"
     acl = make_digest_acl("ann", "secret", all=True)
     client.set_acls("/a/d", [acl])
-    assert client.get_acls("/a/d")[0] == [acl]
     client.add_auth("digest", "ann:secret")
+    assert client.get_acls("/a/d")[0] == [acl]
     with pytest.raises(NoNodeError):
         client.delete("/none")
     with pytest.raises(NodeExistsError):

@@ -27,6 +27,7 @@ from quorate.client.zookeeper.errors import (
 from quorate.client.zookeeper.watches import WatchEvent
 from quorate.net.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, EventType
 from quorate.services.api import RejectReason
+from quorate.services.zookeeper.store.permissions import Permission
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 
 
@@ -60,7 +61,7 @@ def test_every_operation_succeeds(run: Callable[[Callable[[], Coroutine[Any, Any
             names, stat = await client.get_children2("/a")
             assert (len(names), stat.cversion) == (2, 2)
             assert (await client.get_acl("/a"))[0] == OPEN_ACL_UNSAFE
-            acl_entry = AclEntry(1, b"world", b"anyone")
+            acl_entry = AclEntry(Permission.READ | Permission.DELETE, b"world", b"anyone")
             assert (await client.set_acl("/a", [acl_entry])).aversion == 1
             assert (await client.get_acl("/a"))[0] == (acl_entry,)
             await client.sync("/a")
