@@ -212,9 +212,23 @@ def baseline_gap_ms(writers: Sequence[Writer]) -> float:
     return max(writer.longest_gap(now_s - 1.0, now_s)[0] for writer in writers) * 1000
 
 
+def wait_for_single_leader(ensemble: Ensemble) -> dict[str, str]:
+    """Wait until all nodes have caught up and exactly one leads, and return the modes.
+
+    After SIGCONT, a deposed leader calls itself the leader until it notices the new one.
+    """
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        modes = wait_caught_up(ensemble)
+        if [*modes.values()].count("leader") == 1 and ensemble.modes() == modes:
+            return modes
+        time.sleep(0.05)
+    raise BenchmarkError(f"{ensemble.name}: the nodes do not agree on one leader after {TIMEOUT_S:g} s")
+
+
 def measure_fault(ensemble: Ensemble, name: str) -> FaultResult:
     """Signal the leader, wait until every client has written again, and restore the node."""
-    modes = wait_caught_up(ensemble)
+    modes = wait_for_single_leader(ensemble)
     leader = next(i for i, endpoint in enumerate(ensemble.endpoints) if modes[endpoint] == "leader")
     followers = [endpoint for endpoint in ensemble.endpoints if modes[endpoint] == "follower"]
     # Each client lists its own follower first, because kazoo tries hosts in list order when it reconnects.
@@ -222,6 +236,8 @@ def measure_fault(ensemble: Ensemble, name: str) -> FaultResult:
     with running_writers(hosts) as writers:
         time.sleep(SETTLE_S + random.random() / 2)
         quiet_ms = baseline_gap_ms(writers)
+        if ensemble.modes() != modes:
+            raise BenchmarkError(f"{ensemble.name}: the leader changed before the fault; use an idle machine")
         fault_s = time.monotonic()
         os.kill(ensemble.processes[leader].pid, FAULTS[name])
         try:
