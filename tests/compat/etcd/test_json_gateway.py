@@ -250,13 +250,13 @@ def test_rejected_calls_report_the_reason() -> None:
         for depth, expected_message in ((300, "unmarshalling"), (5_000, "nested too deeply")):
             nested = '{"success":[{"request_txn":' * depth + "{}" + "}]}" * depth
             assert expected_message in fetch(server, TXN, nested)[1]["message"]
-        frontends.run_on_loop(frontends.cluster.pause)
+        frontends.run_on_loop(frontends.cluster.hold)
         timeout_response = (
             504,
             {"error": "context deadline exceeded", "code": 4, "message": "context deadline exceeded"},
         )
         assert fetch(server, RANGE, '{"key":"YQ=="}', **{"Grpc-Timeout": "50m"}) == timeout_response
-        frontends.run_on_loop(frontends.cluster.resume)
+        frontends.run_on_loop(frontends.cluster.release)
         assert fetch(server, RANGE, '{"key":"YQ=="}', Origin="http://anywhere")[0] == 403
         assert fetch(server, RANGE, '{"key":"YQ=="}', **{"Quorate-Health-Check": "1"})[0] == 403
 

@@ -74,8 +74,8 @@ def wait_some_ticks(frontends: ClusterHarness) -> None:
 @contextmanager
 def leader_isolated(frontends: ClusterHarness) -> Iterator[None]:
     """Isolate the leader within the block, so that followers receive no confirmations."""
-    frontends.run_on_loop(frontends.cluster.isolated_nodes.add, 0)
+    frontends.run_on_loop(frontends.cluster.isolated.add, 0)
     try:
         yield
     finally:
-        frontends.run_on_loop(frontends.cluster.isolated_nodes.clear)
+        frontends.run_on_loop(frontends.cluster.isolated.clear)

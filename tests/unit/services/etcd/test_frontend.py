@@ -155,7 +155,7 @@ def test_incremental_range_read_returns_all_keys(serializable: bool) -> None:
 
 
 def test_only_serializable_reads_skip_read_index(frontends: ClusterHarness) -> None:
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     frontends.call(RANGE, pb.RangeRequest(key=b"k", serializable=True), pb.RangeResponse)
     frontends.call(TXN, pb.TxnRequest(success=[read(serializable=True)]), pb.TxnResponse)
     pending: list[grpc.Future[Any]] = [
@@ -167,7 +167,7 @@ def test_only_serializable_reads_skip_read_index(frontends: ClusterHarness) -> N
     frontends.wait_for(lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 4, "all reads are in flight")
     assert not any(future.done() for future in pending)
     assert frontends.cluster.applied_index == 0, "reads must not be appended to the log"
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     for future in pending:
         future.result()
 
@@ -209,7 +209,7 @@ def test_response_header_identifies_cluster_member_and_term() -> None:
 
 
 def _start_pending_write(frontends: ClusterHarness) -> grpc.Future[pb.PutResponse]:
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     future = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
     frontends.wait_for(lambda cluster: bool(cluster.log), "the write is pending")
     return future
@@ -244,7 +244,7 @@ def test_in_flight_write_times_out_on_leader_change() -> None:
 def test_timed_out_write_may_still_be_applied(frontends: ClusterHarness) -> None:
     future = _start_pending_write(frontends)
     assert _failure(future) == expected_status(EtcdError.TIMEOUT)
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     frontends.wait_for(lambda cluster: cluster.nodes[0].store.revision == 2, "the write is applied despite the timeout")
 
 
@@ -280,7 +280,7 @@ def test_cancelled_calls_do_not_affect_later_requests(frontends: ClusterHarness)
     frontends.wait_for(lambda cluster: bool(cluster.pending_read_indexes), "the read is pending")
     future.cancel()
     pending_read.cancel()
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     assert frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse).header.revision == 3
 
 
@@ -406,7 +406,7 @@ def test_status_reports_version_leader_indexes_and_size(frontends: ClusterHarnes
 
 def test_shutdown_fails_pending_reads_and_watches() -> None:
     with running_frontends() as frontends:
-        frontends.run_on_loop(frontends.cluster.pause)
+        frontends.run_on_loop(frontends.cluster.hold)
         pending_read = frontends.start_call(RANGE, pb.RangeRequest(key=b"k"), pb.RangeResponse)
         requests, watch_stream = _watch(frontends)
         assert next(watch_stream).created

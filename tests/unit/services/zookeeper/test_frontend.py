@@ -73,14 +73,14 @@ def test_pipelined_writes_are_submitted_in_one_batch() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
-            before = cluster.nodes[1].group.submissions
+            before = len(cluster.nodes[1].group.submissions)
             raw.cork()
             for number in range(1, 101):
                 raw.send_create(number, b"/n%d" % number)
             raw.uncork()
             for number in range(1, 101):
                 assert (await raw.reply())[0] == number
-            assert cluster.nodes[1].group.submissions == before + 1
+            assert len(cluster.nodes[1].group.submissions) == before + 1
 
     on_simulated_loop(work)
 
@@ -590,7 +590,7 @@ def test_large_writes_are_throttled_and_small_writes_overtake_them() -> None:
                 await asyncio.sleep(0.1)
             other.send_create(1, b"/other")
             await asyncio.sleep(0.1)
-            admitted = [len(command) > 1_000_000 for submitted in cluster._log for command in submitted.commands]
+            admitted = [len(command) > 1_000_000 for submitted in cluster.log for command in submitted.commands]
             assert admitted == [True, False, False], "the first client's two writes, and the other client's"
             disconnected.close()
             await asyncio.sleep(0.1)
@@ -613,7 +613,7 @@ def test_large_write_is_not_batched_beyond_the_size_limit() -> None:
             for number, size_bytes in enumerate((100_000, 400_000, 900_000)):
                 clients[number].send_create(1, b"/%d" % number, bytes(size_bytes))
                 await asyncio.sleep(0.1)
-            assert len(cluster._log) == 2
+            assert len(cluster.log) == 2
             cluster.release()
             assert [(await raw.reply())[2] for raw in clients] == [0, 0, 0]
 

@@ -61,7 +61,7 @@ def test_local_session_reads_and_pings_but_never_reaches_the_group() -> None:
         async with Cluster() as cluster:
             await lose_quorum(cluster)
             node = cluster.nodes[1]
-            submissions = node.group.submissions
+            submissions = len(node.group.submissions)
             raw = await connect(cluster)
             for op in (1, 2, 5, 7, 9, 13, 14, 15, 16, 19, 20, 21):
                 assert await raw.call(1, op, Create(b"/new", b"").encode()) == (ErrorCode.NOT_READ_ONLY, b"")
@@ -74,7 +74,7 @@ def test_local_session_reads_and_pings_but_never_reaches_the_group() -> None:
             assert "zk_local_sessions\t1\n" in await send_command(node.endpoint, b"mntr")
             assert await raw.call(3, Op.CLOSE_SESSION) == (0, b"")
             assert await raw.is_closed(1)
-            assert node.group.submissions == submissions
+            assert len(node.group.submissions) == submissions
 
     on_simulated_loop(work)
 
@@ -152,10 +152,10 @@ def test_local_session_resumes_until_the_quorum_returns() -> None:
             assert second.session == first.session
             regain_quorum(cluster)
             assert await second.is_closed(0.1)
-            submissions = cluster.nodes[1].group.submissions
+            submissions = len(cluster.nodes[1].group.submissions)
             response = await (await RawClient.dial(cluster.endpoints[0])).handshake(request)
             assert response.timeout_ms == 0
-            assert cluster.nodes[1].group.submissions == submissions
+            assert len(cluster.nodes[1].group.submissions) == submissions
 
     on_simulated_loop(work)
 

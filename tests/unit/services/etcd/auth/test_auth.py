@@ -83,14 +83,14 @@ def test_revoked_permission_fails_in_flight_write(frontends: ClusterHarness, ano
     anonymous.add_user("ann", (READWRITE, *PREFIX_A))
     root = anonymous.enable_auth()
     ann = anonymous.log_in("ann", "secret")
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     revoked = root.start_call(pb.AuthRoleRevokePermissionRequest(role="ann", key=PREFIX_A[0], range_end=PREFIX_A[1]))
     frontends.wait_for(lambda cluster: len(cluster.log) == 1, "the revocation is in flight")
     put = ann.at_node(1).start_call(pb.PutRequest(key=b"a/1"))
     frontends.wait_for(
         lambda cluster: len(cluster.log) == 2, "the put has passed the local permission check and is in flight"
     )
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     assert revoked.result().header.revision == 1
     assert response_or_error(put) is EtcdError.AUTH_REVISION_OLD
     assert ann.call(pb.PutRequest(key=b"a/1")) is EtcdError.PERMISSION_DENIED
@@ -283,7 +283,7 @@ def test_lagging_node_catches_up_before_checking_newer_token(frontends: ClusterH
 
     def fall_behind() -> None:
         lagging_store.load(*before)
-        frontends.cluster.pause()
+        frontends.cluster.hold()
 
     frontends.run_on_loop(fall_behind)
     put = newer.at_node(1).start_call(pb.PutRequest(key=b"a/1"))
@@ -296,7 +296,7 @@ def test_lagging_node_catches_up_before_checking_newer_token(frontends: ClusterH
     frontends.run_on_loop(
         lagging_store.load, current_store.state, [*current_store.users.values()], [*current_store.roles.values()]
     )
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     assert put.result().header.revision == 2
     assert get.result().header.revision
     assert watches.response().created

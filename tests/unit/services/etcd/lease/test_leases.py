@@ -121,13 +121,13 @@ def test_time_to_live_works_on_leader_and_follower(frontends: ClusterHarness, no
 
 def test_ttl_query_is_resent_after_message_loss(frontends: ClusterHarness) -> None:
     grant(frontends, 1_000, lease=5)
-    frontends.run_on_loop(frontends.cluster.isolated_nodes.add, 1)
+    frontends.run_on_loop(frontends.cluster.isolated.add, 1)
     call = frontends.start_call(
         f"{LEASE}LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=5), pb.LeaseTimeToLiveResponse, node=1
     )
     with pytest.raises(grpc.FutureTimeoutError):
         call.result(timeout=0.3)
-    frontends.run_on_loop(frontends.cluster.isolated_nodes.clear)
+    frontends.run_on_loop(frontends.cluster.isolated.clear)
     assert call.result(timeout=20).TTL > 900
 
 
@@ -147,7 +147,7 @@ def test_keep_alive_responses_are_in_request_order(frontends: ClusterHarness, no
 
 
 def test_keep_alive_for_unknown_lease_waits_for_read_index(frontends: ClusterHarness) -> None:
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     request = pb.LeaseGrantRequest(TTL=60, ID=5)
     granted = frontends.start_call(f"{LEASE}LeaseGrant", request, pb.LeaseGrantResponse, node=2)
     frontends.wait_for(lambda cluster: bool(cluster.log), "the grant is in flight")
@@ -155,7 +155,7 @@ def test_keep_alive_for_unknown_lease_waits_for_read_index(frontends: ClusterHar
     stream.send(5, 6)
     frontends.wait_for(lambda cluster: bool(cluster.pending_read_indexes), "the frontend requests a read index")
     assert stream.has_no_response()
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     assert stream.next_responses(2) == [(5, 60), (6, 0)]
     assert granted.result().ID == 5
 
@@ -205,7 +205,7 @@ def test_leader_without_quorum_contact_confirms_no_keep_alives(frontends: Cluste
 
 def test_keep_alive_after_proposed_expiry_waits_and_returns_zero_ttl(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     frontends.wait_for(lambda cluster: bool(cluster.log), "the leader proposes the expiry")
     streams = [KeepAliveStream(frontends, node) for node in (0, 1)]
     for stream in streams:
@@ -213,27 +213,27 @@ def test_keep_alive_after_proposed_expiry_waits_and_returns_zero_ttl(frontends: 
     start_ms = frontends.run_on_loop(lambda: frontends.cluster.nodes[0].group.now_ms())
     frontends.wait_for(lambda cluster: cluster.nodes[0].group.now_ms() > start_ms + 200, "a few ticks have passed")
     assert all(stream.has_no_response() for stream in streams)
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     assert [stream.next_response() for stream in streams] == [(5, 0)] * 2
 
 
 def test_lost_expiry_is_proposed_again(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     frontends.wait_for(lambda cluster: bool(cluster.log), "the leader proposes the expiry")
     frontends.run_on_loop(frontends.cluster.drop_pending)
     frontends.wait_for(lambda cluster: bool(cluster.log), "the leader proposes the expiry again")
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     eventually(lambda: leases(frontends) == [], "the lease expires")
 
 
 def test_process_pause_does_not_expire_leases(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     leader = frontends.cluster.nodes[0]
     frontends.run_on_loop(lambda: leader.frontend.tick(leader.group.now_ms() + 10_000))
     assert frontends.run_on_loop(lambda: leader.group.submissions[1:]) == []
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     assert leases(frontends) == [5]
 
 
@@ -255,10 +255,10 @@ def test_new_leader_resets_lease_ttls_and_then_expires_them(frontends: ClusterHa
 
 def test_expiry_pending_during_leadership_transfer_has_no_effect(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     frontends.wait_for(lambda cluster: bool(cluster.log), "the leader proposes the expiry")
     frontends.run_on_loop(frontends.cluster.transfer_leadership, 1)
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     stream = KeepAliveStream(frontends, 2)
     stream.send(5)
     assert stream.next_response() == (5, 2)
@@ -299,11 +299,11 @@ def test_stream_with_too_many_pending_keep_alives_is_closed(
     frontends: ClusterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keepalive, "MAX_PENDING_PER_STREAM", 100)
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     stream = KeepAliveStream(frontends, 1)
     stream.send(*range(1, 200))
     assert failure(stream.next_response) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
 
 
 def test_only_leader_tracks_lease_deadlines(frontends: ClusterHarness) -> None:

@@ -155,7 +155,7 @@ def test_manual_nospace_alarm_blocks_puts_until_disarmed(frontends: ClusterHarne
 
 
 def test_corrupt_alarm_immediately_blocks_reads_and_writes(frontends: ClusterHarness) -> None:
-    frontends.run_on_loop(frontends.cluster.pause)
+    frontends.run_on_loop(frontends.cluster.hold)
     raised = frontends.start_call(
         f"{MAINTENANCE}Alarm", pb.AlarmRequest(action="ACTIVATE", alarm="CORRUPT"), pb.AlarmResponse
     )
@@ -164,7 +164,7 @@ def test_corrupt_alarm_immediately_blocks_reads_and_writes(frontends: ClusterHar
     frontends.wait_for(
         lambda cluster: sum(len(item.commands) for item in cluster.log) == 2, "the put is in flight behind the alarm"
     )
-    frontends.run_on_loop(frontends.cluster.resume)
+    frontends.run_on_loop(frontends.cluster.release)
     raised.result()
     corrupt = EtcdError.CORRUPT.message
     assert error_message(late.result) == corrupt

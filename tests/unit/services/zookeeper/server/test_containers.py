@@ -102,7 +102,7 @@ def run(work: Callable[[Cluster, RawClient], Coroutine[None, None, None]]) -> No
 
 
 async def wait_until_proposed(cluster: Cluster, raw: RawClient, commands: int) -> None:
-    while len(cluster._log) < commands:
+    while len(cluster.log) < commands:
         await pass_time(raw, 1)
 
 

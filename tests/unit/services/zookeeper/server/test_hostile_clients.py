@@ -236,10 +236,10 @@ def test_sessions_are_limited_and_expire_in_batches() -> None:
             raw = await RawClient.dial(cluster.endpoints[0])
             raw.send_frame(ConnectRequest(0, 10_000, 0, bytes(16)).encode())
             assert await raw.is_closed()
-            batches = cluster.batches
+            batches = cluster.applied_index
             node.frontend.expire(list(node.store.sessions))
             await asyncio.sleep(1)
-            assert cluster.batches == batches + -(-300 // MAX_EXPIRIES_PER_TICK)
+            assert cluster.applied_index == batches + -(-300 // MAX_EXPIRIES_PER_TICK)
             assert not node.store.sessions
             await RawClient.open(cluster.endpoints[0])
 

@@ -169,7 +169,7 @@ def test_reads_see_old_state_until_events_of_long_command_are_sent() -> None:
             cluster.hold_when(lambda: tree.undo is not None and tree.undo.events_sent)
             assert await late.is_silent()
             cluster.held = False
-            cluster._schedule()
+            cluster.schedule()
             assert await reader.event() == (3, b"/a")
             assert await reader.event() == (1, b"/0")
             # This read must wait. If it saw the old state, its watch would miss the events that have already been sent.
@@ -233,7 +233,7 @@ def test_only_one_long_write_is_in_flight_and_short_writes_overtake() -> None:
                 assert await client.is_silent()
             short_writer.send(1, Op.CREATE, Create(b"/short", b"").encode())
             assert await short_writer.is_silent()
-            assert sum(len(submitted.commands) for submitted in cluster._log) == 3, (
+            assert sum(len(submitted.commands) for submitted in cluster.log) == 3, (
                 "only one long write, the write behind it and the short write must be in flight"
             )
             # The second client disconnects before its write is admitted.
