@@ -15,7 +15,7 @@ from quorate.services.zookeeper.store.bulk_children import (
     ephemeral_events,
     last_sibling_events,
 )
-from quorate.services.zookeeper.store.permissions import OPEN_ACL
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EventItem, StoreBusy
 from tests.support.zookeeper.store_helpers import SESSION, Writer
@@ -54,7 +54,7 @@ def test_bulk_create_matches_sequential_creates(owner: int, with_stat: bool) -> 
         # If the bulk operation cannot create a path, a regular create rejects it too.
         offset += len(created) or 1
     results = [
-        sequential.tree.create(path, buffer, OPEN_ACL, int(owner > 0), SESSION, ZXID, TIME_MS, with_stat, None)
+        sequential.tree.create(path, buffer, OPEN_ACL, int(owner > 0), SESSION, ZXID, TIME_MS, with_stat, NO_IDENTITIES)
         for path, buffer in zip(PATHS, data, strict=True)
     ]
     assert bodies == [body for error, _, body, _ in results if not error] and len(bodies) >= 10
@@ -80,9 +80,9 @@ def test_bulk_delete_matches_sequential_deletes() -> None:
         offset += deleted
         if not deleted:
             skipped.append(order[offset])
-            events += tree.delete(order[offset], -1, ZXID, None)[3]
+            events += tree.delete(order[offset], -1, ZXID, NO_IDENTITIES)[3]
             offset += 1
-    results = [sequential.store.tree.delete(path, -1, ZXID, None) for path in order]
+    results = [sequential.store.tree.delete(path, -1, ZXID, NO_IDENTITIES) for path in order]
     assert events == [event for result in results for event in result[3]] and len(events) > 20
     assert skipped == [path for path, result in zip(order, results, strict=True) if result[0] or path == b"/b-1/box"]
     tree.stop_undo()
@@ -103,7 +103,7 @@ def test_bulk_changes_are_hidden_from_reads_and_can_be_rolled_back() -> None:
             tree, [*paths, b"/p/new"], [*repeat(pack_buffer(b""), 21)], OPEN_ACL, 0, ZXID, 1, False
         )
         assert len(created) == 21
-        assert tree.set_data(b"/p/3", pack_buffer(b"newer"), -1, ZXID, 1, None)[0] == 0
+        assert tree.set_data(b"/p/3", pack_buffer(b"newer"), -1, ZXID, 1, NO_IDENTITIES)[0] == 0
         visible = tree.read(b"/p/3")
         assert visible is not None and visible.data_buffer == pack_buffer(b"old") and tree.read(b"/p/new") is None
         assert delete_siblings(tree, [b"/p/new"], ZXID) == 1 and tree.read(b"/p/new") is None
@@ -154,7 +154,9 @@ def test_bulk_ephemeral_deletion_matches_sequential_deletes() -> None:
     assert tree.read(b"/most/0") is not None and tree.read(b"/most/new") is None
     events = [*ephemeral_events(tree, paths)]
     tree.stop_undo()
-    assert events == [event for path in paths for event in reference.store.tree.delete(path, -1, ZXID, None)[3]]
+    assert events == [
+        event for path in paths for event in reference.store.tree.delete(path, -1, ZXID, NO_IDENTITIES)[3]
+    ]
     assert store.digest() == reference.store.digest() and tree.node_count == reference.store.tree.node_count
     restored = ZooKeeperStore()
     loader = restored.restore()
