@@ -7,8 +7,7 @@ lost or withdrawn, the connection's later writes are never submitted.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from quorate.net.wire.zookeeper.protocol import Op
 from quorate.services.api import Cost, Flows
@@ -21,24 +20,24 @@ BYTES_PER_OPERATION: Final = 32
 """The frontend does not decode a multi, so it counts one operation per this many bytes."""
 
 
-@dataclass(slots=True, eq=False)
 class PendingConnect:
     """A ZooKeeper connect request that is waiting for the command that creates or attaches its session."""
 
-    connection: Connection
-    session: int
-    password: bytes
-    has_read_only_flag: bool
+    def __init__(self, connection: Connection, session: int, password: bytes, has_read_only_flag: bool) -> None:
+        self.connection = connection
+        self.session = session
+        self.password = password
+        self.has_read_only_flag = has_read_only_flag
 
 
-@dataclass(slots=True, eq=False)
 class PendingExpiry:
     """Identifies a ZooKeeper session whose expiry the leader has proposed, while the result is outstanding."""
 
-    session: int
+    def __init__(self, session: int) -> None:
+        self.session = session
 
 
-Waiter = PendingWrite | PendingConnect | PendingExpiry | None
+Waiter: TypeAlias = PendingWrite | PendingConnect | PendingExpiry | None
 """`None` is used for commands whose result is not needed."""
 
 
