@@ -470,6 +470,7 @@ def test_disconnect_releases_all_call_state() -> None:
                 stream_id = client.call(method, b"100", half_close=False)
                 client.http2.send_data(stream_id, b"\0\0\0", False)
             client.call("Keep", b"1")
+            client.call("Flood", b"100000")  # This call is blocked by flow control when the client disconnects.
             client.write()
             await settle()
             connection = harness.connection
@@ -478,7 +479,7 @@ def test_disconnect_releases_all_call_state() -> None:
         assert harness.service.held_calls.pop().is_done
         assert count_instances(ServerCall) == 0, f"the connection to {connection.peer} must not keep its calls"
         assert harness.server.request_budget.used_bytes == harness.server.output_budget.used_bytes == 0
-        assert harness.drain_events().count("closed") == 4
+        assert harness.drain_events().count("closed") == 5
 
     harness.run_bad_client(work)
 
