@@ -163,7 +163,7 @@ class Cluster:
         """Return the cluster's replicated time, which differs from the clocks of the individual machines."""
         group = self.nodes.group(self.leader)
         assert group is not None
-        return group.time_ms
+        return group.time_ms or group.wall_ms()  # The first entry will have the time of the leader.
 
     def run(self, node: int, coroutine: Coroutine[Any, Any, T]) -> T:
         return self.simulation.run(self.nodes.machine(node), coroutine)

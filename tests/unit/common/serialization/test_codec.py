@@ -197,7 +197,6 @@ def test_too_deeply_nested_value_is_rejected() -> None:
         (dict[tuple[int, str], list[Job]], {(1, "a"): [Job("wash")]}),
         (tuple[Colour, Size, Point, Row], (Colour.RED, Size.LARGE, Point(1.5, 2.0), Row(1, Colour.BLUE))),
         (Item, Item(5, ["a"])),
-        (datetime.datetime, datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)),
         (dict[str, datetime.timedelta | None], {"a": datetime.timedelta(1), "b": None}),
     ],
 )

@@ -26,9 +26,9 @@ from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Provide a simulated cluster. The seed is 0 unless the test passes another as an indirect parameter."""
-    cluster = Cluster(getattr(request, "param", 0))
+def cluster() -> Iterator[Cluster]:
+    """Provide a simulated cluster."""
+    cluster = Cluster()
     yield cluster
     vars(cluster).clear()
     with warnings.catch_warnings():
@@ -182,7 +182,6 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
     assert len(forwarded_sizes) == 4
 
 
-@pytest.mark.parametrize("cluster", [2], indirect=True)  # with seed 0, the node learns the result before the partition
 @pytest.mark.parametrize("name", ["call", "run"])
 def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: Cluster, name: str) -> None:
     cluster.add(0, PEARS, 5)
@@ -195,8 +194,8 @@ def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: C
     else:
         operation = frontend.run("move", b'{"source":"pears","to":"apples","n":1}', request_id=request_id)
     call = cluster.simulation.start(machine, operation)
-    leader_frontend = cluster.shard(leader)
-    cluster.simulation.step_while(lambda: not leader_frontend.stats()["waiting"] and group.store.stats()["objects"] < 2)
+    last_index = group.replica.status().last_index
+    cluster.simulation.step_while(lambda: group.replica.status().last_index == last_index)
     # Partition the node from the leader until the stored result has expired.
     cluster.simulation.network.cut(node_host(leader), node_host(node))
     for _ in range(3):
