@@ -66,6 +66,12 @@ class TwoShards(Cluster):
         self.moving = [cell for cell in CELLS if move.start <= key_slot(cell.key) < move.end]
         self.staying = [cell for cell in CELLS if cell not in self.moving]
 
+    def synchronize_clocks(self) -> None:
+        machines = [self.nodes.machine(node) for node in NODES]
+        latest_ms = max(machine.wall_ms() for machine in machines)
+        for machine in machines:
+            machine.wall_offset_ms += latest_ms - machine.wall_ms()
+
     def outsider(self, shard: int) -> int:
         return next(node for node in NODES if self.nodes.is_up(node) and node not in self.replicas(shard))
 
@@ -139,10 +145,7 @@ def failure_of(result: RequestResult) -> tuple[str, int, str]:
 
 def test_every_node_serves_every_shard_and_fails_over_with_the_leader(cluster: TwoShards) -> None:
     # Simulated clocks are minutes apart. A new leader that is so far ahead no longer has the results of recent calls.
-    machines = [cluster.nodes.machine(node) for node in NODES]
-    latest_ms = max(machine.wall_ms() for machine in machines)
-    for machine in machines:
-        machine.wall_offset_ms += latest_ms - machine.wall_ms()
+    cluster.synchronize_clocks()
     cluster.split()
     for cell in (cluster.staying[0], cluster.moving[0]):
         for node in NODES:
@@ -161,6 +164,7 @@ def test_every_node_serves_every_shard_and_fails_over_with_the_leader(cluster: T
 
 
 def test_requests_wait_at_a_frozen_slot_and_a_retry_finds_its_result_on_the_new_shard(cluster: TwoShards) -> None:
+    cluster.synchronize_clocks()  # A target whose clock is a minute ahead would evict the result.
     node, cell = cluster.outsider(0), cluster.moving[0]
     request_id = f"{cluster.time_ms()}-0123456789"
     assert cluster.add(node, cell, 1, request_id).value == b"1"
