@@ -1,99 +1,109 @@
 """Check that the default campaigns find every mutant (`make mutants`).
 
-The unmutated code must pass a few seeds before the search. Afterwards it must pass every seed that found a mutant,
-because otherwise the finding may have another cause. The exit status is 1 if a mutant survived, a worker failed, or the
-unmutated code failed.
+The exit status is 0 if all mutants were found, and 1 if a mutant survived, a worker failed, or the unmutated code
+failed. Otherwise it is 3: the time limit or a signal ended the search, and the same command resumes it.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import hashlib
 import os
+import shutil
+import signal
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from importlib.metadata import distributions
+from pathlib import Path
 from typing import Final
 
+from quorate.common.compilation.finder import source_digest
+from tests.mutation import report
 from tests.mutation.catalog import MUTANTS
-from tests.mutation.report import markdown_table, text_table
-from tests.mutation.runner import Chunk, MutantSearch, Target
-from tests.mutation.worker import CONTROL_PREFIX
+from tests.mutation.records import SEEDS_FILE, Journal
+from tests.mutation.runner import Job, MutantSearch, Status
+from tests.support.paths import ROOT
 
-CHUNK_SEEDS: Final = 10
-CONTROL_SEEDS: Final = 4
-SEED_TIMEOUT_S: Final = 180.0
-"""Wall-clock limit for one seed. A seed normally takes a few seconds, so reaching it indicates an infinite loop."""
-
-
-def split_seeds(seeds: int) -> list[Chunk]:
-    return [Chunk(first, min(CHUNK_SEEDS, seeds - first)) for first in range(0, seeds, CHUNK_SEEDS)]
+EXIT_NOT_FINISHED: Final = 3
+JOURNAL_DIR: Final = ROOT / "build" / "mutation"
+SOURCE_PATHS: Final = ("src/quorate", "tests/mutation", "tests/support")
 
 
-def report(line: str) -> None:
+def log(line: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {line}", file=sys.stderr, flush=True)
 
 
-def search(targets: Sequence[Target], jobs: int, duration_s: float | None) -> None:
-    def command(name: str, chunk: Chunk) -> list[str]:
-        duration = [] if duration_s is None else [str(duration_s)]
-        return [sys.executable, "-m", "tests.mutation.worker", name, str(chunk.first), str(chunk.count), *duration]
+def journal_path(duration_s: float | None) -> Path:
+    """Name the journal after everything that determines a seed's result, so that no outdated result is reused."""
+    libraries = sorted({(each.name, each.version) for each in distributions()})
+    identity = (source_digest(ROOT, SOURCE_PATHS), sys.version, libraries, duration_s)
+    return JOURNAL_DIR / f"{hashlib.sha256(repr(identity).encode()).hexdigest()[:16]}.jsonl"
 
-    asyncio.run(MutantSearch(targets, command, SEED_TIMEOUT_S, report).run(jobs))
+
+def worker_command(duration_s: float | None, job: Job) -> list[str]:
+    options = [f"--time-slice={job.time_slice_s}", *([] if duration_s is None else [f"--duration={duration_s}"])]
+    return [sys.executable, "-m", "tests.mutation.worker", *options, job.name, *map(str, job.seeds)]
 
 
-def passes_unmutated(seeds: Mapping[str, Iterable[int]], jobs: int, duration_s: float | None) -> bool:
-    """Return whether the unmutated code passes the given seeds of each campaign.
+async def run_until_stopped(search: MutantSearch, workers: int, time_limit_s: float) -> None:
+    """Run the search until it finishes, the time limit expires, or SIGINT or SIGTERM arrives."""
+    loop = asyncio.get_running_loop()
+    task = loop.create_task(search.run(workers))
+    loop.call_later(time_limit_s, task.cancel)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signum, task.cancel)
+    with suppress(asyncio.CancelledError):
+        await task
 
-    Each seed runs separately, so that every failing seed is reported.
-    """
-    targets = [
-        Target(CONTROL_PREFIX + campaign, [Chunk(seed, 1)])
-        for campaign, campaign_seeds in seeds.items()
-        for seed in campaign_seeds
-    ]
-    search(targets, jobs, duration_s)
-    return all(target.finding is None and target.worker_error is None for target in targets)
+
+def exit_status(search: MutantSearch) -> int:
+    statuses = {search.outcome(mutant).status for mutant in search.mutants}
+    if Status.SURVIVED in statuses or report.errors(search):
+        return 1
+    return EXIT_NOT_FINISHED if Status.NOT_FINISHED in statuses else 0
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="maximum number of seeds per mutant (default: 300)")
+    parser.add_argument("--minutes", type=float, default=60, help="time limit, including control runs (default: 60)")
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of worker processes (default: one per core)"
     )
     parser.add_argument("--only", nargs="+", metavar="NAME", choices=list(MUTANTS), help="run only these mutants")
-    parser.add_argument("--duration", type=float, metavar="S", help="simulated seconds per run")
+    parser.add_argument("--duration", type=float, metavar="S", help="simulated seconds per run; records no seeds")
     parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str]) -> int:
     options = parse(arguments)
-    jobs, duration_s = options.jobs, options.duration
-    names = options.only or list(MUTANTS)
-    campaigns = dict.fromkeys(MUTANTS[name].campaign for name in names)
-    control_seeds = range(min(CONTROL_SEEDS, options.seeds))
-    if not passes_unmutated(dict.fromkeys(campaigns, control_seeds), jobs, duration_s):
-        report("the unmutated code fails: fix that first")
+    path = journal_path(options.duration)
+    journal = Journal(path)
+    if journal.results:
+        print(
+            f"Reusing the results for the same code in {path.relative_to(ROOT)}; delete it to start over.", flush=True
+        )
+    # With another duration, a seed has other faults, so it must not replace the recorded one.
+    seeds_file = SEEDS_FILE if options.duration is None else shutil.copyfile(SEEDS_FILE, path.with_suffix(".json"))
+    mutants = [MUTANTS[name] for name in dict.fromkeys(options.only or MUTANTS)]
+    search = MutantSearch(mutants, options.seeds, seeds_file, journal, partial(worker_command, options.duration), log)
+    asyncio.run(run_until_stopped(search, options.jobs, options.minutes * 60))
+    outcomes = [search.outcome(mutant) for mutant in mutants]
+    print(report.markdown_table(outcomes) if options.markdown else report.text_table(outcomes))
+    print(f"\n{report.summary(search)}")
+    if journal_path(options.duration) != path:
+        path.unlink()
+        print("The code changed during the search, so these results are unreliable. Run the command again.")
         return 1
-    targets = [Target(name, split_seeds(options.seeds)) for name in names]
-    search(targets, jobs, duration_s)
-    catching_seeds: dict[str, set[int]] = {campaign: set() for campaign in campaigns}
-    for target in targets:
-        if target.finding is not None:
-            catching_seeds[MUTANTS[target.name].campaign].add(target.finding.seed)
-    control_passed = passes_unmutated(
-        {campaign: sorted(seeds) for campaign, seeds in catching_seeds.items()}, jobs, duration_s
-    )
-    print(markdown_table(targets) if options.markdown else text_table(targets))
-    survivors = [target.name for target in targets if target.finding is None]
-    print(f"\n{len(targets) - len(survivors)} of {len(targets)} mutants found")
-    if survivors:
-        print(f"not found: {', '.join(survivors)}")
-    if not control_passed:
-        print("the unmutated code fails on seeds that found mutants, so those findings may have another cause")
-    return 1 if survivors or not control_passed else 0
+    status = exit_status(search)
+    if status == EXIT_NOT_FINISHED:
+        print("The time limit or a signal ended the search. Run the same command again to resume.")
+    return status
 
 
 if __name__ == "__main__":

@@ -1,37 +1,66 @@
-"""Formats the results of a mutation run as a text or Markdown table."""
+"""Formats the results of a mutation run: a text or Markdown table of the mutants, and a summary."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.mutation.catalog import MUTANTS
-from tests.mutation.runner import Target
-
-Row = tuple[str, str, str]
+from tests.mutation.runner import MAX_REPORTED_CHARS, MutantSearch, Outcome, Status
+from tests.mutation.worker import CONTROL_PREFIX
 
 
-def result_rows(targets: Sequence[Target]) -> list[Row]:
-    """Return one row per mutant: its name, the number of seeds needed, and the check that caught it."""
-    table: list[Row] = []
-    for target in targets:
-        if target.worker_error is not None:
-            table.append((target.name, "-", "worker failed"))
-        elif target.finding is None:
-            table.append((target.name, f"> {target.runs}", "survived"))
-        else:
-            table.append((target.name, str(target.finding.seed + 1), target.finding.check))
-    return table
+def describe(outcome: Outcome) -> str:
+    if outcome.finding is None:
+        return outcome.status.value
+    if outcome.status is Status.FOUND:
+        return f"found by seed {outcome.finding.seed}: {outcome.finding.check}"
+    return f"not finished: seed {outcome.finding.seed} fails, but has no control run"
 
 
-def text_table(targets: Sequence[Target]) -> str:
-    table = [("mutant", "seeds", "caught by"), *result_rows(targets)]
+def text_table(outcomes: Sequence[Outcome]) -> str:
+    table = [("mutant", "seeds", "result"), *((each.mutant.name, str(each.runs), describe(each)) for each in outcomes)]
     name_width = max(len(name) for name, _, _ in table)
-    return "\n".join(f"{name:<{name_width}}  {seeds:>6}  {check}" for name, seeds, check in table)
+    return "\n".join(f"{name:<{name_width}}  {seeds:>6}  {result}" for name, seeds, result in table)
 
 
-def markdown_table(targets: Sequence[Target]) -> str:
-    lines = ["| mutant | what it breaks | seeds | caught by |", "| --- | --- | ---: | --- |"]
+def markdown_table(outcomes: Sequence[Outcome]) -> str:
+    lines = ["| mutant | what it breaks | seeds | result |", "| --- | --- | ---: | --- |"]
     lines += [
-        f"| `{name}` | {MUTANTS[name].description} | {seeds} | {check} |" for name, seeds, check in result_rows(targets)
+        f"| `{each.mutant.name}` | {each.mutant.description} | {each.runs} | {describe(each)} |" for each in outcomes
     ]
     return "\n".join(lines)
+
+
+def summary(search: MutantSearch) -> str:
+    """Return the totals of each campaign and of the whole search, and the names of the mutants that were not found."""
+    outcomes = [search.outcome(mutant) for mutant in search.mutants]
+    lines = [
+        f"{campaign}: {_totals(search, [each for each in outcomes if each.mutant.campaign == campaign])}"
+        for campaign in _campaigns(search)
+    ]
+    lines.append(f"all {len(outcomes)} mutants: {_totals(search, outcomes)}")
+    for status in (Status.SURVIVED, Status.NOT_FINISHED):
+        names = [each.mutant.name for each in outcomes if each.status is status]
+        if names:
+            lines.append(f"{status.value}: {' '.join(names)}")
+    return "\n".join(lines + errors(search))
+
+
+def errors(search: MutantSearch) -> list[str]:
+    """Describe the failures of workers and of the unmutated code."""
+    return [f"{name}: {error}" for name, error in search.worker_errors.items()] + [
+        f"the unmutated code fails seed {seed} of {campaign}, {finding.check}: {finding.text[:MAX_REPORTED_CHARS]}"
+        for campaign in _campaigns(search)
+        for seed, finding in search.failed_controls(campaign).items()
+    ]
+
+
+def _campaigns(search: MutantSearch) -> list[str]:
+    return sorted({mutant.campaign for mutant in search.mutants})
+
+
+def _totals(search: MutantSearch, outcomes: Sequence[Outcome]) -> str:
+    counts = ", ".join(f"{sum(each.status is status for each in outcomes)} {status.value}" for status in Status)
+    controls = {CONTROL_PREFIX + each.mutant.campaign for each in outcomes}
+    control_runs = sum(len(search.journal.results[name]) for name in controls)
+    cpu_s = sum(map(search.journal.cpu_s, controls | {each.mutant.name for each in outcomes}))
+    return f"{counts} ({sum(each.runs for each in outcomes)} runs, {control_runs} control runs, {cpu_s:.0f} CPU s)"

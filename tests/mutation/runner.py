@@ -1,137 +1,194 @@
 """Searches for mutants in parallel worker processes, each of which applies one mutant and runs a few seeds.
 
-Chunks of seeds are scheduled round-robin across the mutants, so most mutants are found early and all workers stay busy
-until the end. The reported seed is the lowest one that finds the mutant, regardless of which worker finished first.
+The search is breadth-first: the mutant that has used the least CPU time gets the next time slice. A mutant has at most
+one worker, so no seed is still running when another one finds it.
+
+A finding counts only if the unmutated code passes the same seed. This *control run* takes priority over the search, and
+all mutants of a campaign share it. Decisions derive from the journal, so a later search resumes where this one stopped.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
+import enum
+import signal
 import tempfile
-from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from itertools import chain, zip_longest
+from asyncio.subprocess import DEVNULL, PIPE
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
 
 from tests.mutation.campaign import Finding
+from tests.mutation.mutant import Mutant
+from tests.mutation.records import Journal, SeedResult, read_seeds, save_seed
+from tests.mutation.worker import CONTROL_PREFIX, seed_cpu_limit_s
 
-HANG = "hang"
-STDERR_TAIL_BYTES = 2000
-MAX_REPORTED_CHARS = 120
+HANG: Final = "hang"
+STDERR_TAIL_BYTES: Final = 2000
+MAX_REPORTED_CHARS: Final = 120
+MIN_TIME_SLICE_S: Final = 1.0
+MAX_TIME_SLICE_S: Final = 30.0
+"""A slice is half of the CPU time that the mutant has used, within these bounds, which amortizes process starts."""
+MAX_FAILED_CONTROLS: Final = 3
+"""The search abandons a campaign after the unmutated code has failed this many of its seeds."""
+
+
+class Status(enum.Enum):
+    FOUND = "found"
+    SURVIVED = "survived"
+    NOT_FINISHED = "not finished"
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
-    """A range of consecutive seeds that one worker process runs."""
-
-    first: int
-    count: int
-
-
-@dataclass(slots=True)
-class Target:
+class Outcome:
     """The state of the search for one mutant."""
 
+    mutant: Mutant
+    status: Status
+    runs: int
+    finding: Finding | None
+    """Unless the status is `FOUND`, a finding still needs its control run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The arguments of one worker process."""
+
     name: str
-    chunks: Sequence[Chunk]
-    finding: Finding | None = None
-    """The finding with the lowest seed so far."""
-    worker_error: str | None = None
-    """The error message if a worker exited before it finished its chunk."""
-    runs: int = 0
-
-    def is_settled_before(self, seed: int) -> bool:
-        """Return whether the outcome can no longer be changed by `seed` or any later seed."""
-        return self.worker_error is not None or (self.finding is not None and self.finding.seed < seed)
-
-    def record_finding(self, finding: Finding) -> None:
-        if self.finding is None or finding.seed < self.finding.seed:
-            self.finding = finding
+    seeds: Sequence[int]
+    time_slice_s: float = MIN_TIME_SLICE_S
 
 
-@dataclass(slots=True)
 class MutantSearch:
-    """Runs worker processes until every target has been found or has run out of seeds.
+    """Runs the workers that `command` describes until every mutant has been found or has passed `max_seeds` seeds."""
 
-    `command` builds a worker's command line, and `seed_timeout_s` is the wall-clock limit for one seed.
-    """
+    def __init__(
+        self,
+        mutants: Sequence[Mutant],
+        max_seeds: int,
+        seeds_file: Path,
+        journal: Journal,
+        command: Callable[[Job], Sequence[str]],
+        log: Callable[[str], None],
+    ) -> None:
+        self.mutants = mutants
+        self.journal = journal
+        self.worker_errors: dict[str, str] = {}
+        self._max_seeds = max_seeds
+        self._seeds_file = seeds_file
+        self._command = command
+        self._log = log
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._saved: set[str] = set()
 
-    targets: Sequence[Target]
-    command: Callable[[str, Chunk], Sequence[str]]
-    seed_timeout_s: float
-    report: Callable[[str], None]
-    _tasks: deque[tuple[Target, Chunk]] = field(default_factory=deque)
-    _running: list[tuple[Target, Chunk, Process]] = field(default_factory=list)
-
-    async def run(self, jobs: int) -> None:
-        rounds: Iterable[tuple[tuple[Target, Chunk] | None, ...]] = zip_longest(
-            *([(target, chunk) for chunk in target.chunks] for target in self.targets)
-        )
-        self._tasks.extend(task for task in chain.from_iterable(rounds) if task is not None)
+    async def run(self, workers: int) -> None:
+        """Run the search. Cancelling it kills the workers, and loses only the seeds that they were running."""
+        self._save_new_findings()
         async with asyncio.TaskGroup() as group:
-            for _ in range(jobs):
-                group.create_task(self._work())
+            while True:
+                while len(self._running) < workers and (job := self._next_job()) is not None:
+                    self._running[job.name] = group.create_task(self._run_job(job))
+                if not self._running:
+                    return
+                await asyncio.wait(self._running.values(), return_when=asyncio.FIRST_COMPLETED)
+                self._running = {name: task for name, task in self._running.items() if not task.done()}
 
-    async def _work(self) -> None:
-        while self._tasks:
-            target, chunk = self._tasks.popleft()
-            if not target.is_settled_before(chunk.first):
-                await self._run_chunk(target, chunk)
+    def outcome(self, mutant: Mutant) -> Outcome:
+        failed = self.failed_controls(mutant.campaign)
+        results = [result for seed, result in self.journal.results[mutant.name].items() if seed not in failed]
+        finding = next((result.finding for result in results if result.finding is not None), None)
+        status = Status.NOT_FINISHED
+        if finding is not None and finding.seed in self.journal.results[CONTROL_PREFIX + mutant.campaign]:
+            status = Status.FOUND
+        elif finding is None and len(results) >= self._max_seeds:
+            status = Status.SURVIVED
+        return Outcome(mutant, status, len(results), finding)
 
-    async def _run_chunk(self, target: Target, chunk: Chunk) -> None:
+    def failed_controls(self, campaign: str) -> dict[int, Finding]:
+        """Return the failures of the unmutated code, by seed. These seeds prove nothing about a mutant."""
+        controls = self.journal.results[CONTROL_PREFIX + campaign]
+        return {seed: result.finding for seed, result in controls.items() if result.finding is not None}
+
+    def _next_job(self) -> Job | None:
+        candidates = []
+        for mutant in self.mutants:
+            outcome, control = self.outcome(mutant), CONTROL_PREFIX + mutant.campaign
+            if (
+                outcome.status is not Status.NOT_FINISHED
+                or self.worker_errors.keys() & {mutant.name, control}
+                or len(self.failed_controls(mutant.campaign)) >= MAX_FAILED_CONTROLS
+            ):
+                continue
+            if outcome.finding is not None and control not in self._running:
+                return Job(control, [outcome.finding.seed])
+            if outcome.finding is None and mutant.name not in self._running:
+                candidates.append(mutant)
+        if not candidates:
+            return None
+        mutant = min(candidates, key=lambda candidate: self.journal.cpu_s(candidate.name))
+        time_slice_s = min(max(MIN_TIME_SLICE_S, self.journal.cpu_s(mutant.name) / 2), MAX_TIME_SLICE_S)
+        return Job(mutant.name, self._remaining_seeds(mutant), time_slice_s)
+
+    def _remaining_seeds(self, mutant: Mutant) -> list[int]:
+        """Return the seeds to try: the recorded one, those of the campaign's other mutants, and then all others.
+
+        A seed that found many mutants has effective faults, and usually needs no further control run.
+        """
+        recorded = read_seeds(self._seeds_file)
+        own = [recorded[mutant.name]] if mutant.name in recorded else []
+        counts = Counter(recorded.get(other.name) for other in self.mutants if other.campaign == mutant.campaign)
+        failed = self.failed_controls(mutant.campaign)
+        others = sorted(range(self._max_seeds + len(failed)), key=lambda seed: -counts[seed])
+        skipped = {*self.journal.results[mutant.name], *failed}
+        seeds = [seed for seed in dict.fromkeys(own + others) if seed not in skipped]
+        return seeds[: self._max_seeds - self.outcome(mutant).runs]
+
+    async def _run_job(self, job: Job) -> None:
+        pending = deque(job.seeds)
         with tempfile.TemporaryFile() as stderr_file:
+            # In its own process group, the worker does not receive Ctrl-C, which would look like a failure.
             process = await asyncio.create_subprocess_exec(
-                *self.command(target.name, chunk), stdin=DEVNULL, stdout=PIPE, stderr=stderr_file
+                *self._command(job), stdin=DEVNULL, stdout=PIPE, stderr=stderr_file, process_group=0
             )
-            entry = (target, chunk, process)
-            self._running.append(entry)
+            assert process.stdout is not None
             try:
-                complete = await self._read_results(target, chunk, process)
-                exit_code = await process.wait()
+                async for line in process.stdout:
+                    result, seed = msgspec.json.decode(line, type=SeedResult), pending.popleft()
+                    assert (result.name, result.seed) == (job.name, seed), (job, result)
+                    self._on_result(result)
+                await process.wait()
             finally:
-                self._running.remove(entry)
                 if process.returncode is None:
-                    process.kill()
-                    await process.wait()
-            if not complete and not target.is_settled_before(chunk.first):
+                    with suppress(ProcessLookupError):
+                        process.kill()
+                    await process.communicate()
+            if process.returncode == -signal.SIGPROF:
+                limit_s = seed_cpu_limit_s(job.name)
+                finding = Finding(pending[0], HANG, f"did not finish within {limit_s:.0f} s of CPU time")
+                self._on_result(SeedResult(job.name, finding.seed, limit_s, finding))
+            elif process.returncode != 0 or len(pending) == len(job.seeds):
                 stderr_file.seek(0)
-                target.worker_error = (
-                    f"worker exited with status {exit_code}: {stderr_file.read()[-STDERR_TAIL_BYTES:].decode().strip()}"
-                )
-                self.report(f"{target.name}: {target.worker_error}")
-        if complete and target.finding is None:
-            self.report(f"{target.name}: {target.runs} seeds without a finding")
+                stderr = stderr_file.read()[-STDERR_TAIL_BYTES:].decode(errors="replace").strip()
+                self.worker_errors[job.name] = f"worker exited with status {process.returncode}: {stderr}"
+                self._log(f"{job.name}: {self.worker_errors[job.name]}")
+            elif not any(each.finding for each in self.journal.results[job.name].values()):
+                self._log(f"{job.name}: {len(self.journal.results[job.name])} seeds without a finding")
 
-    async def _read_results(self, target: Target, chunk: Chunk, process: Process) -> bool:
-        """Record the worker's result for each seed. Return `False` if the worker exited prematurely."""
-        assert process.stdout is not None
-        for seed in range(chunk.first, chunk.first + chunk.count):
-            try:
-                async with asyncio.timeout(self.seed_timeout_s):
-                    line = await process.stdout.readline()
-            except TimeoutError:
-                process.kill()
-                self._on_finding(
-                    target, Finding(seed, HANG, f"did not finish within {self.seed_timeout_s:.0f} s of real time")
-                )
-                return True
-            if not line:
-                return False
-            result = json.loads(line)
-            assert result["seed"] == seed, (target.name, seed, result)
-            target.runs += 1
-            if "check" in result:
-                self._on_finding(target, Finding(seed, result["check"], result["text"]))
-                return True
-        return True
+    def _on_result(self, result: SeedResult) -> None:
+        self.journal.append(result)
+        if (finding := result.finding) is not None:
+            self._log(f"{result.name}: seed {result.seed} fails, {finding.check}: {finding.text[:MAX_REPORTED_CHARS]}")
+        if finding is not None or result.name.startswith(CONTROL_PREFIX):
+            self._save_new_findings()
 
-    def _on_finding(self, target: Target, finding: Finding) -> None:
-        target.record_finding(finding)
-        self.report(
-            f"{target.name}: found by seed {finding.seed}, {finding.check}: {finding.text[:MAX_REPORTED_CHARS]}"
-        )
-        for other, chunk, process in self._running:
-            if other is target and chunk.first > finding.seed and process.returncode is None:
-                process.kill()
+    def _save_new_findings(self) -> None:
+        for mutant in self.mutants:
+            if mutant.name not in self._saved and (outcome := self.outcome(mutant)).status is Status.FOUND:
+                assert outcome.finding is not None
+                save_seed(self._seeds_file, mutant.name, outcome.finding.seed)
+                self._saved.add(mutant.name)

@@ -13,6 +13,7 @@ import pytest
 from tests.mutation.apply import NotApplicableError, mutate
 from tests.mutation.catalog import ALL, MUTANTS
 from tests.mutation.mutant import Change, Mutant
+from tests.mutation.records import SEEDS_FILE, read_seeds
 from tests.support.marks import integration
 from tests.support.paths import ROOT
 
@@ -40,6 +41,12 @@ def is_same_syntax(left: object, right: object) -> bool:
 
 def test_catalog_has_enough_mutants_with_unique_names() -> None:
     assert len(MUTANTS) == len(ALL) >= 44
+
+
+def test_seed_file_is_sorted_and_names_only_existing_mutants() -> None:
+    names = list(read_seeds(SEEDS_FILE))
+    assert [name for name in names if name not in MUTANTS] == [], f"rename or remove these entries of {SEEDS_FILE}"
+    assert names == sorted(names)
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)

@@ -51,7 +51,7 @@ def test_there_are_enough_mutants_and_their_names_are_unique() -> None:
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_seeds_detect_mutant(mutant: Mutant) -> None:
     process = subprocess.run(
-        [sys.executable, "-m", "tests.mutation.worker", mutant.name, "0", str(SEEDS)],
+        [sys.executable, "-m", "tests.mutation.worker", mutant.name, *map(str, range(SEEDS))],
         cwd=ROOT,
         capture_output=True,
         text=True,
