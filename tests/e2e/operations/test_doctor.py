@@ -1,13 +1,9 @@
-"""Makes each check of `quorate doctor` fail on real nodes, and asks whether nodes can be stopped.
-
-The upgrade test needs the previous release. Set QUORATE_PREVIOUS_SOURCE to its `src` directory.
-"""
+"""Makes each check of `quorate doctor` fail on real nodes, and asks whether nodes can be stopped."""
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -221,24 +217,3 @@ def test_only_shards_that_would_lose_their_quorum_forbid_stopping(make_cluster: 
     wait_until_can_stop(cluster, min(replicas[1] - replicas[0]))
     output = refusal(cluster, min(replicas[0] - {down}))
     assert "objects/0: " in output and "objects/1" not in output
-
-
-def test_rolling_upgrade_from_the_previous_release(make_cluster: MakeCluster) -> None:
-    if (source := os.environ.get("QUORATE_PREVIOUS_SOURCE")) is None:
-        pytest.skip("QUORATE_PREVIOUS_SOURCE is not set")
-    cluster = make_cluster()
-    for node in cluster.nodes:
-        node.source = Path(source)
-    cluster.start()
-    for node in cluster.nodes:
-        wait_for(cluster, "members", "ok")
-        assert doctor(cluster).exit_code == 3
-        assert "node 2 was not checked: its release is too old" in wait_for(cluster, "disk-latency", "unknown")
-        wait_for(cluster, "configuration", "ok")
-        wait_for(cluster, "version", "warn" if node.node else "ok")
-        wait_until_can_stop(cluster, node.node)
-        node.stop()
-        refusal(cluster, (node.node + 1) % 3)
-        node.source = None
-        cluster.start_node(node)
-    eventually(lambda: doctor(cluster).exit_code == 0, "all checks pass")

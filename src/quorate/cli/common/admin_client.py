@@ -76,10 +76,6 @@ class UnreachableError(AdminRequestError):
     """The address timed out or has no route. Unlike a refused connection, this may be a network partition."""
 
 
-class UnknownRouteError(AdminRequestError):
-    """The server does not know the path, usually because it runs an older release."""
-
-
 class NoTlsError(AdminRequestError):
     """The server responded to a TLS handshake in plaintext."""
 
@@ -301,7 +297,7 @@ async def _get(
     _check_authorized(status, response)
     if status != 200:
         reason = _problem_in(response) or f"unexpected HTTP status {status}"
-        raise (UnknownRouteError if status == 404 else AdminRequestError)(reason)
+        raise AdminRequestError(reason)
     return response
 
 

@@ -105,7 +105,7 @@ def _missing_diagnostics(survey: Survey) -> Iterator[Finding]:
     yield from _missing_statuses(survey)
     for node, report in survey.reports.items():
         if report.diagnostics is None:
-            advice = "finish the upgrade" if report.is_old_release else "read the node's log, and try again"
+            advice = "read the node's log, and try again"
             yield Finding(Result.UNKNOWN, f"node {node} was not checked: {report.error}", advice)
 
 
@@ -153,7 +153,7 @@ def _check_configuration(survey: Survey) -> Iterator[Finding]:
     settings = {}
     for status in survey.view.statuses():
         if status.settings is None:
-            yield Finding(Result.UNKNOWN, f"node {status.node} does not report its settings", "finish the upgrade")
+            yield Finding(Result.UNKNOWN, f"node {status.node} does not report its settings", "read the node's log")
             continue
         settings[status.node] = shared_settings(status.settings)
         if unknown := unknown_settings(status.settings):

@@ -57,9 +57,7 @@ def _only_copy_reasons(survey: Survey, node: int) -> Iterator[str]:
     stats = next((status.eventual_stats() for status in survey.view.statuses() if status.node == node), None)
     if stats is None:
         return
-    # An older release only reports whether any replica differs.
-    unreplicated = stats.get("eventual_unreplicated_slots", stats["eventual_divergent_slots"])
-    if count := unreplicated + stats["eventual_handoff_slots"]:
+    if count := stats["eventual_unreplicated_slots"] + stats["eventual_handoff_slots"]:
         yield (
             f"node {node} may hold the only copy of writes to eventually consistent objects in {count:,} slots: "
             "wait until another replica has them"
@@ -141,8 +139,7 @@ def _node_fault(survey: Survey, status: NodeStatus) -> str | None:
     if status.disk_full:
         return "has a full disk"
     if report.diagnostics is None:
-        # An older release has no diagnostics. Its status must suffice, or no rolling upgrade could begin.
-        return None if report.is_old_release else f"did not report on its disk ({report.error})"
+        return f"did not report on its disk ({report.error})"
     return report.diagnostics.disk_error and f"cannot write to its disk ({report.diagnostics.disk_error})"
 
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from quorate.cli.common.admin_client import (
     AdminRequestError,
     Endpoints,
-    UnknownRouteError,
     fetch_diagnostics,
     fetch_shards,
 )
@@ -33,8 +32,6 @@ class NodeReport:
 
     diagnostics: Diagnostics | None
     error: str = ""
-    is_old_release: bool = False
-    """The node works, but its release has no diagnostics."""
     clock_offset_ms: tuple[float, float] = (0.0, 0.0)
     """The lower and upper bound of the node's clock minus this machine's monotonic clock."""
 
@@ -87,8 +84,6 @@ async def _query_node(node: NodeQueryResult, credentials: Credentials) -> NodeRe
 
     try:
         diagnostics = await fetch_diagnostics(node.admin, credentials, REQUEST_TIMEOUT_S, on_connected)
-    except UnknownRouteError:
-        return NodeReport(None, "its release is too old", is_old_release=True)
     except AdminRequestError as error:
         return NodeReport(None, str(error))
     # The node received the request after it was sent, and responded before now. It rounds its times down.

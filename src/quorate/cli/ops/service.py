@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 import click
 import msgspec
 
-from quorate.cli.common.admin_client import AdminRequestError, Endpoints, UnknownRouteError, fetch_services
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_services
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
@@ -133,10 +133,6 @@ async def _find_services(endpoints: Endpoints) -> tuple[Address, dict[str, Servi
         raise CliError(f"node {status.node} is still {status.state}. Try again, or choose another with --endpoint.")
     try:
         return address, await fetch_services(address, endpoints.credentials, LIST_TIMEOUT_S)
-    except UnknownRouteError as error:
-        raise CliError(
-            f"node {status.node} runs a release that is too old for `quorate service`. Upgrade every member first."
-        ) from error
     except AdminRequestError as error:
         raise CliError(f"request to {address} failed: {error}") from error
 

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 import click
 import msgspec
 
-from quorate.cli.common.admin_client import AdminRequestError, Endpoints, UnknownRouteError, fetch_shards
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_shards
 from quorate.cli.common.cluster_status import admin_addresses
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
@@ -92,8 +92,6 @@ class ShardAdmin:
         for address in [*self._addresses]:
             try:
                 listing = await fetch_shards(address, self._endpoints.credentials, LIST_TIMEOUT_S)
-            except UnknownRouteError:
-                problems.append(f"{address} runs a release without sharding. Upgrade every member first")
             except AdminRequestError as error:
                 problems.append(f"{address}: {error}")
             else:

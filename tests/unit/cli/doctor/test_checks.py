@@ -81,10 +81,10 @@ def test_own_certificate_is_checked() -> None:
     assert problems(FakeCluster(), {"--ca": []}) == {"certificates": Result.UNKNOWN}
 
 
-def test_checks_that_need_diagnostics_are_unknown_for_an_old_release() -> None:
+def test_checks_that_need_diagnostics_are_unknown_without_them() -> None:
     cluster = FakeCluster()
     cluster.statuses[2]["certificate_expiry_s"] = {"peer": 99 * DAY_S}
-    cluster.reports[2] = NodeReport(None, "too old", is_old_release=True)
+    cluster.reports[2] = NodeReport(None, "timed out")
     names = ("certificates", "disk-latency", "free-space", "clock-skew")
     assert problems(cluster) == dict.fromkeys(names, Result.UNKNOWN)
 

@@ -50,12 +50,6 @@ def test_faulty_voter_does_not_count(fault: str) -> None:
     assert stoppable(five) == [0, 1, 2, 3, 4]
 
 
-def test_previous_release_counts_without_diagnostics() -> None:
-    cluster = FakeCluster()
-    cluster.reports[2] = NodeReport(None, "too old", is_old_release=True)
-    assert stoppable(cluster) == [0, 1, 2]
-
-
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_leader_must_stay_if_the_followers_cannot_reach_each_other(is_silent: bool) -> None:
     cluster = FakeCluster()

@@ -8,9 +8,10 @@ import pytest
 from quorate.cli.common.admin_client import StatusResponse
 from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
 from quorate.cli.doctor.stop_safety import reasons_not_to_stop
-from quorate.cli.doctor.survey import NodeReport, Survey
+from quorate.cli.doctor.survey import Survey
 from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.net.wire.admin import NodeStatus
+from tests.support.cli.surveys import FakeCluster
 from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import APPLES, Cluster
 
@@ -21,7 +22,7 @@ def reasons(cluster: SimulatedCluster, node: int) -> list[str]:
         return NodeQueryResult(node, None, StatusResponse(msgspec.json.decode(raw, type=NodeStatus), {}))
 
     nodes = [cluster.simulation.run(cluster.machine(up), query(up)) for up in [*cluster.nodes]]
-    reports = {found.node: NodeReport(None, is_old_release=True) for found in nodes}
+    reports = FakeCluster(max(cluster.nodes) + 1).reports  # Only the statuses are under test.
     return reasons_not_to_stop(Survey(ClusterView(tuple(nodes)), reports), node)
 
 
