@@ -20,7 +20,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 SEED ?= 0
-SEEDS ?= 30
+SEEDS ?= 20
+SOAK_SEEDS ?= 100
 SOAK_MINUTES ?= 30
 
 # Container images and CI often set this. Every node process would then recompile the source: a third of its startup time.
@@ -98,6 +99,7 @@ mutants: $(VENV)/.stamp-dev
 	$(BIN)/python -m tests.mutation $(ARGS)
 
 # Any code change alters the behavior of every seed, so a campaign's result is valid only for the commit it ran on.
+# The simulator enforces its coverage goals from 1,200 simulated seconds, so campaigns of shorter runs get more seeds.
 SIMULATE = $(BIN)/quorate simulate --seed $(SEED) --seeds $(SEEDS) --keep-going $(ARGS)
 
 .PHONY: campaigns
@@ -109,13 +111,13 @@ campaigns: compile-simulator
 	$(SIMULATE) --service consul
 	$(SIMULATE) --service recipes
 	$(SIMULATE) --service objects
-	$(SIMULATE) --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40
-	$(SIMULATE) --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20
+	$(SIMULATE) --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds $$(( $(SEEDS) * 3 / 2 ))
+	$(SIMULATE) --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20 --seeds $$(( $(SEEDS) * 3 ))
 
 # A failure in one part does not stop the others.
 .PHONY: soak
 soak:
-	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests campaigns mutants crash leader-stability
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests campaigns mutants crash leader-stability SEEDS=$(SOAK_SEEDS)
 
 .PHONY: soak-tests
 soak-tests: $(VENV)/.stamp-integration compile compile-simulator
