@@ -1,7 +1,7 @@
 """Tests that a node serves a write and a watch with older versions of its dependencies.
 
-`make integration` tests the oldest versions that `pyproject.toml` allows. Set `QUORATE_PROTOBUF="4.25.9 5.29.6"` to
-also test specific protobuf versions.
+`make integration` tests the oldest versions that `pyproject.toml` allows. `make soak` adds other major versions of
+protobuf.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ def test_smoke_check_passes_with_oldest_allowed_dependencies(tmp_path: Path) -> 
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("version", os.environ.get("QUORATE_PROTOBUF", "").split())
+@pytest.mark.soak
+@pytest.mark.parametrize("version", ["4.25.9", "5.29.6"])
 def test_smoke_check_passes_with_protobuf_version(version: str, tmp_path: Path) -> None:
     run_smoke_check_with([f"protobuf=={version}"], tmp_path)

@@ -13,6 +13,7 @@ import grpc
 from quorate.common.security.ca import CertificateAuthority
 from tests.support.grpc_tls import server_context
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
+from tests.support.programs import require_program
 
 
 class Certificates:
@@ -22,6 +23,7 @@ class Certificates:
     """
 
     def __init__(self, directory: Path) -> None:
+        require_program("openssl")
         self.directory = directory
         for authority in ("ours", "theirs"):
             self._openssl(

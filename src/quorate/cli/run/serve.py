@@ -98,7 +98,7 @@ See docs/guides/objects.md for how to write FILE.
 @peer_and_admin_port_options("--port")
 @click.option(
     "--data",
-    type=click.Path(path_type=Path),
+    type=click.Path(readable=False, path_type=Path),
     metavar="DIR",
     help="Data directory.  [default: NAME-data for the file NAME.py]",
 )

@@ -78,7 +78,7 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
 @nodes_option
 @click.option(
     "--data",
-    type=click.Path(path_type=Path),
+    type=click.Path(readable=False, path_type=Path),
     default=DEFAULT_DATA_DIR,
     show_default=True,
     metavar="DIR",

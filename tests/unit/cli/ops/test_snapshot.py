@@ -308,7 +308,7 @@ def test_restore_of_corrupt_backup_creates_no_files(tmp_path: Path, content: byt
 def test_intact_backup_that_does_not_load_is_rejected_before_any_write(tmp_path: Path) -> None:
     file = tmp_path / "lab.quorate"
     with closing(PosixDisk(tmp_path / "served")) as disk:
-        file.write_bytes(make_backup(disk, znodes=[b"\x93\x01\x02\x03"]))
+        file.write_bytes(make_backup(disk, znodes=[b"not a snapshot"]))
     for result in (restore(file, tmp_path / "data"), snapshot("inspect", file)):
         assert result.exit_code == 1
         assert f"the snapshot of zookeeper in {file} has valid checksums, but" in result.output

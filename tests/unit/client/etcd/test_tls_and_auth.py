@@ -24,7 +24,6 @@ from tests.support.event_loops import LoopFactory, run
 from tests.support.fixtures.client_servers import etcd_34, etcd_35
 from tests.support.marks import integration
 from tests.support.net.certificates import Certificates
-from tests.support.programs import require_program
 
 TIMEOUT_S = 30
 ETCD_VERSIONS = integration("etcd-3.5", "etcd-3.4")
@@ -40,7 +39,6 @@ def etcd_executable(version: str) -> str:
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    require_program("openssl")
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 

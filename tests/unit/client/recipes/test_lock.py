@@ -133,7 +133,7 @@ async def cancel_a_waiter(address: str) -> None:
 
 def test_cancelled_waiter_leaves_wait_queue(address: str, request: pytest.FixtureRequest) -> None:
     if "etcd-3.5" in request.node.name:
-        pytest.skip("etcd 3.5.1 can panic when a transaction is cancelled, and the other tests share that server")
+        pytest.skip("the shared etcd 3.5.1 can panic when a transaction is cancelled")
     asyncio.run(cancel_a_waiter(address))
 
 

@@ -20,14 +20,12 @@ from quorate.net.tls.contexts import EncryptedKeyError, default_context
 from tests.support.grpc_tls import server_context
 from tests.support.net.certificates import Certificates
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
-from tests.support.programs import require_program
 
 ECHO = "/test.Echo/Echo"
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    require_program("openssl")
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 

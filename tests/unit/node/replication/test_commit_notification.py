@@ -6,6 +6,10 @@ delay.
 
 from __future__ import annotations
 
+import os
+import sys
+import traceback
+
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
@@ -38,7 +42,8 @@ def test_commit_notification_is_delayed_only_if_no_client_waits_for_it(monkeypat
     cluster.wait_for(lambda: len(cluster.store_digests()) == 1 or None, 2 * DELAY_S)
 
 
-def test_sequential_writer_rarely_causes_separate_commit_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="compiled methods do not appear on the stack")
+def test_timer_sends_no_separate_commit_notifications_for_a_sequential_writer(monkeypatch: pytest.MonkeyPatch) -> None:
     # The timer expires every few writes, at times that are unrelated to them.
     monkeypatch.setattr(outbox, "COMMIT_NOTIFICATION_DELAY_S", DELAY_S)
     cluster = ZooKeeperCluster()
@@ -50,7 +55,10 @@ def test_sequential_writer_rarely_causes_separate_commit_notifications(monkeypat
 
     def count_and_flush(link: PeerLink) -> None:
         nonlocal extra_frames
-        extra_frames += bool(link._queue) and all(message.is_commit_notification() for _, message in link._queue)
+        # A WAL write flushes the links too. How often only a notification is waiting then depends on the seed.
+        extra_frames += any(
+            frame.f_code.co_name == "_on_flush_timer" for frame, _ in traceback.walk_stack(sys._getframe())
+        )
         flush(link)
 
     async def write() -> None:
@@ -59,5 +67,5 @@ def test_sequential_writer_rarely_causes_separate_commit_notifications(monkeypat
 
     monkeypatch.setattr(PeerLink, "flush", count_and_flush)
     cluster.run(write())
-    assert extra_frames <= 2  # It is about 8 if the timer always flushes.
+    assert extra_frames == 0
     cluster.run(client.close())

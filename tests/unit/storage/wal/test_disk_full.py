@@ -20,6 +20,7 @@ from quorate.storage.wal.format import BLOCK_HEADER_BYTES, CLOSING_BLOCK
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import read_wal_contents
 from quorate.storage.wal.segments import segment_path
+from tests.support.programs import report_missing
 from tests.support.storage.crashed_disks import after_kill
 from tests.support.storage.wal_model import entry
 
@@ -239,9 +240,9 @@ def small_file_system(tmp_path: Path) -> Iterator[Path]:
             ["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", str(mount_point)], capture_output=True, text=True
         )
     except FileNotFoundError:
-        pytest.skip("NOT TESTED on a real full file system: there is no mount command")
+        report_missing("mount")
     if mounted.returncode:
-        pytest.skip(f"NOT TESTED on a real full file system: cannot mount a tmpfs: {mounted.stderr.strip()}")
+        pytest.skip("only root can mount a small file system")
     yield mount_point
     # Unmount lazily, because a failed test leaves its files open.
     subprocess.run(["umount", "--lazy", str(mount_point)], check=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,7 +28,7 @@ class MaintenanceHarness:
     def __init__(self) -> None:
         self.store = EtcdStore()
         pipeline: Any = PipelineHarness()
-        pipeline.describe = lambda: {"applied_index": 1}
+        pipeline.describe = lambda: SimpleNamespace(applied_index=1)
         self._maintenance = MaintenanceServer(
             self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), 1 << 20, Scheduler()
         )
