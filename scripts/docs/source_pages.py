@@ -66,6 +66,9 @@ def render(path: Path) -> str:
     if path.is_dir():
         links = (f"- [`{child.name}`]({relative_link(page_uri(path), child)})\n" for child in list_directory(path))
         return title + "".join(links)
+    content = path.read_bytes()
+    if b"\0" in content:
+        return f"{title}This is a binary file of {len(content):,} bytes.\n"
     fence = "`" * 8  # longer than any fence inside the file
     language = path.suffix.removeprefix(".") or "text"
-    return f'{title}{fence}{language} linenums="1"\n{path.read_text(encoding="utf-8")}\n{fence}\n'
+    return f'{title}{fence}{language} linenums="1"\n{content.decode()}\n{fence}\n'
