@@ -79,15 +79,20 @@ class ClusterMetadata:
         return self.enabled or self.services
 
 
-def check_data_format(path: Path) -> None:
-    """Raise `CliError` if this release cannot read the data of a node. Call this before writing to the directory."""
+def check_node_format(data_dir: Path) -> None:
+    """Raise `UnknownFormatError` if this release cannot read one node's data directory."""
     from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, check_identity_format
 
+    with contextlib.suppress(OSError):  # The node itself handles a missing or unreadable file.
+        check_identity_format((data_dir / IDENTITY_FILE_NAME).read_bytes())
+
+
+def check_data_format(path: Path) -> None:
+    """Raise `CliError` if this release cannot read the data of a node. Call this before writing to the directory."""
     for node in range(MAX_MEMBERS):
         data_dir = node_directory(path, node) / "data"
         try:
-            with contextlib.suppress(OSError):  # The node itself handles a missing or unreadable file.
-                check_identity_format((data_dir / IDENTITY_FILE_NAME).read_bytes())
+            check_node_format(data_dir)
         except UnknownFormatError as error:
             raise CliError(
                 f"{data_dir}: {error}. To start a new cluster, choose another directory with --data, or delete the "

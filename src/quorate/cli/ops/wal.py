@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from quorate.cli.common.cluster_dir import check_node_format
 from quorate.cli.common.errors import EXIT_FAILURE, CliError
 from quorate.cli.common.tables import format_bytes
 from quorate.common.runtime.format_version import UnknownFormatError
@@ -63,6 +64,7 @@ def inspect(directory: Path, verify_only: bool) -> None:
     from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 
     data_dir, wal_dir_name = find_wal(directory)
+    check_node_format(data_dir)
     try:
         disk = PosixDisk(data_dir)
         try:

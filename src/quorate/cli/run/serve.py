@@ -21,6 +21,7 @@ from click.core import ParameterSource
 from quorate.cli.common.cluster_dir import (
     ClusterMetadata,
     check_data_format,
+    check_node_format,
     load_classes,
     locked_directory,
     open_cluster,
@@ -47,6 +48,7 @@ from quorate.cli.run.options import (
     resolve_ports,
 )
 from quorate.cli.run.reload import CodeWatcher
+from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
@@ -241,11 +243,14 @@ def _load_single_node_config(
     """
     settings = load_node_config(config, variables, {**_config_overrides(config, file, variables), **overrides})
     try:
+        check_node_format(settings.data)  # before the schema is saved there
         schema = _load_schema(file)
         settings.data.mkdir(0o700, parents=True, exist_ok=True)
         _check_schema_compatibility(file, settings.data, schema, "Or go back to the previous version of the code.")
     except CliError as error:
         raise InvalidConfigError(error.message) from error
+    except UnknownFormatError as error:
+        raise InvalidConfigError(f"{settings.data}: {error}") from error
     return settings
 
 
