@@ -121,7 +121,7 @@ soak:
 
 .PHONY: soak-tests
 soak-tests: $(VENV)/.stamp-integration compile compile-simulator
-	$(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
+	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
 
 .PHONY: leader-stability
 leader-stability: $(VENV)/.stamp-dev compile

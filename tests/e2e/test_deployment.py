@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.deploy_metrics import missing_metrics
-from tests.support.doc_pages import can_isolate, run_isolated
+from tests.support.doc_pages import run_isolated
 from tests.support.e2e.cluster import READY_TIMEOUT_S, PortReservation, eventually, quorate, succeed
 from tests.support.e2e.up_command import UpCommand
+from tests.support.programs import require_namespaces
 
 ACCESS_CHECKS = r"""
 <!-- test: run . deploy/../tests/support/doc_cluster.sh && start_cluster -->
@@ -61,8 +62,8 @@ $ retry grep '"peer","user":"".*"connect"' /var/lib/quorate/audit.log
 
 @pytest.mark.processes
 @pytest.mark.needs("ip", "unshare")
-@pytest.mark.skipif(not can_isolate(), reason="needs user namespaces")
 def test_documented_cluster_is_secured_and_exports_the_monitored_metrics(tmp_path: Path) -> None:
+    require_namespaces()
     page, metrics = tmp_path / "page.md", tmp_path / "metrics.txt"
     page.write_text(ACCESS_CHECKS.replace("$METRICS_FILE", str(metrics)), encoding="utf-8")
     result = run_isolated(page)

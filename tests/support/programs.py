@@ -14,6 +14,7 @@ from typing import Final, NoReturn
 
 import pytest
 
+from tests.support.doc_pages import can_isolate
 from tests.support.paths import ROOT
 
 MISSING_PREFIX: Final = "not installed: "
@@ -43,6 +44,14 @@ def require_modules(*names: str) -> None:
     for name in names:
         if find_spec(name) is None:
             report_missing(name)
+
+
+def require_namespaces() -> None:
+    """Skip or fail the current test if this system forbids the namespaces in which documentation pages run."""
+    if not can_isolate():
+        if os.environ.get("QUORATE_REQUIRE_PROGRAMS"):
+            pytest.fail("needs user namespaces", pytrace=False)
+        pytest.skip("needs user namespaces")
 
 
 def etcd_distro_dir() -> Path | None:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.doc_pages import Page, can_isolate, output_matches, run_isolated
+from tests.support.doc_pages import Page, output_matches, run_isolated
 from tests.support.paths import DOCS, ROOT
-from tests.support.programs import require_program
+from tests.support.programs import require_namespaces, require_program
 
 CHINESE = DOCS / "zh"
 PAGES = [Page(path) for path in (ROOT / "README.md", *sorted(DOCS.rglob("*.md"))) if CHINESE not in path.parents]
@@ -22,20 +22,18 @@ TRANSLATIONS = [
     ),
 ]
 
-needs_namespaces = pytest.mark.skipif(not can_isolate(), reason="needs user namespaces")
-
 
 def page_id(page: Page) -> str:
     return str(page.path.relative_to(ROOT))
 
 
 @pytest.mark.needs("unshare")
-@needs_namespaces
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if any(block.is_runnable for block in page.blocks)], ids=page_id
 )
 def test_examples_run_as_documented(page: Page) -> None:
+    require_namespaces()
     for program in page.required_programs:
         require_program(program)
     result = run_isolated(page.path)
@@ -43,7 +41,6 @@ def test_examples_run_as_documented(page: Page) -> None:
 
 
 @pytest.mark.needs("unshare")
-@needs_namespaces
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("text", "message"),
@@ -54,6 +51,7 @@ def test_examples_run_as_documented(page: Page) -> None:
     ],
 )
 def test_wrong_example_fails(text: str, message: str, tmp_path: Path) -> None:
+    require_namespaces()
     (tmp_path / "page.md").write_text(text, encoding="utf-8")
     result = run_isolated(tmp_path / "page.md")
     assert result.returncode == 1
