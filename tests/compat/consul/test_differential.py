@@ -94,7 +94,8 @@ def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
 
 @pytest.mark.parametrize("default_policy", ["deny", "allow"])
 @pytest.mark.parametrize("area", ["all", "local"])
-def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: str) -> None:
+@pytest.mark.parametrize("steps", [100, *soak(400)])
+def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: str, steps: int) -> None:
     make = RequestGenerator(1)
     writes, reads, state = requests_of(make, area)
     # Consul 1.7 appears to merge a token's policies into its cached copy of one of them, which then grants too much.
@@ -105,7 +106,7 @@ def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: 
     for (accessor, secret), linked in zip(TOKENS.items(), (names[:1], names[1:]), strict=True):
         policies = [{"Name": name} for name in linked]
         comparison.send(put("acl/token", {"AccessorID": accessor, "SecretID": secret, "Policies": policies}))
-    for step in range(400):
+    for step in range(steps):
         for name in names if step % 10 == 0 else ():
             policy = put(f"acl/policy/$ID({name})", {"Name": name, "Rules": make.rules()})
             comparison.write(policy, make.kv_read(), ())

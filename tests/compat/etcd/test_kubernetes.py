@@ -178,6 +178,7 @@ def test_no_write_or_event_is_lost_when_the_leader_is_killed(cluster: Cluster, a
     assert names_in(api.call("GET", CONFIG_MAPS)) == [*names, "rejoined"]
 
 
+@pytest.mark.soak
 def test_restart_with_400_mb_of_secrets(cluster: Cluster, api: ApiServer) -> None:
     """At startup the API server reads all Secrets with a single Range request."""
 
