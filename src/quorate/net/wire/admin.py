@@ -379,7 +379,7 @@ class ChangeResponse(msgspec.Struct, frozen=True):
 
     done: bool = False
     changed: bool = False
-    """Whether the request is known to have changed anything. False if the cluster was already in that state."""
+    """Like `done`, but also false if a service was already in the requested state or the replicas were balanced."""
     version: int = 0
     """For `/members` and `/transfer`, the membership version after the request."""
     lines: tuple[str, ...] = ()
