@@ -168,7 +168,7 @@ def test_closing_a_campaign_frees_the_worker(cluster: DaskCluster) -> None:
 @pytest.mark.integration
 def test_worker_with_different_source_is_refused(cluster: DaskCluster, tmp_path: Path) -> None:
     copy = shutil.copytree(PACKAGE_DIR, tmp_path / "source/quorate", ignore=shutil.ignore_patterns("built"))
-    with (copy / "simulation/runtime/loop.py").open("a") as file:
+    with (copy / "lab/simulation/runtime/loop.py").open("a") as file:
         file.write("ITERATION_COST_S *= 2\n")
     cluster.start_worker(source=copy.parent)
     with pytest.raises(ClusterError, match=r"the Dask worker at .* runs CPython .*, but this command runs CPython"):

@@ -26,7 +26,7 @@ from quorate.node.replication.group import ReplicatedGroup
 SHORT = PlanOptions(duration_s=10.0)
 
 
-@pytest.mark.integration
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("service", "seeds", "required", "max_missing"),
     [

@@ -23,6 +23,7 @@ from quorate.services.common.shard_map import ShardMap
 from quorate.services.membership.commands import AnyCommand, CreateGroup, DropGroup, FinishSlotMove, StartReshard
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
+from tests.support.marks import soak
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
@@ -121,7 +122,7 @@ def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 10))])
 def test_crashes_while_shards_are_created_and_dropped_leave_no_replica_in_the_wrong_shard(seed: int) -> None:
     cluster, random = ShardedCluster(seed), Random(seed)
 
