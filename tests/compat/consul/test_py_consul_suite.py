@@ -61,26 +61,21 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return suite
 
 
-def run_module(suite: Path, module: str, server: str, *options: str) -> dict[str, str]:
-    """Return the outcome of each test."""
+def run_module(suite: Path, module: str, server: str) -> set[str]:
+    """Return the names of the tests that passed."""
     report = suite / f"{server}.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
-    command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py", *options]
+    command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py"]
     path = os.pathsep.join([str(Path(require_program("consul")).parent), *os.get_exec_path()])
     environment = {**os.environ, "CONSUL_SERVER": server, "PATH": path, "PYTHONPATH": str(CACHE / "plugins")}
     result = subprocess.run(command, cwd=suite, env=environment, capture_output=True, text=True, check=False)
     print(f"{module} on {server}:", result.stdout, result.stderr)
-    assert result.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
-    return parse_outcomes(report.read_text())
+    return {name for name, outcome in parse_outcomes(report.read_text()).items() if outcome == "passed"}
 
 
 @pytest.mark.parametrize("module", MODULES)
 def test_what_passes_on_consul_passes_on_quorate(suite: Path, module: str) -> None:
     require_modules("aiohttp", "requests")
-    outcomes = run_module(suite, module, "quorate")
-    assert "passed" in outcomes.values()
-    # Every test starts a server, so Consul runs only the tests whose result on it matters.
-    if failed := {name for name, outcome in outcomes.items() if outcome != "passed"} - OUT_OF_SCOPE.keys():
-        functions = {name.partition("[")[0].rpartition(".")[2] for name in failed}
-        on_consul = run_module(suite, module, "consul", "-k", " or ".join(functions))
-        assert [name for name in failed if on_consul[name] == "passed"] == []
+    expected = run_module(suite, module, "consul")
+    assert expected
+    assert expected - run_module(suite, module, "quorate") <= OUT_OF_SCOPE.keys()
