@@ -328,13 +328,15 @@ async def _translate_errors(request: Awaitable[_T], credentials: Credentials) ->
         raise tls_error_class(
             f"the server does not use TLS, or rejected the client certificate ({error.reason})"
         ) from error
-    except (EmptyResponseError, h11.RemoteProtocolError) as error:
-        # A TLS server answers a plaintext request with an alert, or just closes the connection.
+    except (EmptyResponseError, h11.RemoteProtocolError, ConnectionResetError, BrokenPipeError) as error:
+        # A TLS server answers a plaintext request with an alert, or just closes the connection. Closing resets the
+        # connection if the request has arrived but has not been read.
         hint = "; if it uses TLS, pass the certificate of its CA with --ca"
         if credentials.tls is not None:
             # A node can only check for revocation after the handshake, and so cannot send an alert.
             hint = "; if this persists, your certificate may be revoked: see the node's log"
-        raise AdminRequestError(f"the server did not send a valid HTTP response ({error}){hint}") from error
+        reason = getattr(error, "strerror", None) or str(error) or "the connection was closed"
+        raise AdminRequestError(f"the server did not send a valid HTTP response ({reason}){hint}") from error
     except OSError as error:
         os_error_class = (
             UnreachableError if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH) else AdminRequestError
