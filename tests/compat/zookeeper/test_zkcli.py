@@ -69,9 +69,11 @@ def test_every_command_prints_what_it_prints_on_zookeeper(make_cluster: MakeClus
     reservation = PortReservation()
     ports = reservation.take(3)
     reservation.release()
-    with reference_servers(tmp_path / "zookeeper", 3) as endpoints:
-        expected_lines, expected_events = run_script(endpoints[0], ports)
-        usage = run_zkcli(endpoints[0], ["help"])
+    with reference_servers(tmp_path / "zookeeper", 3) as [leader, *_]:
+        # ZooKeeper's leader checks quotas against its applied state. A follower can acknowledge a change of a quota
+        # before the leader has applied it, and the client's next write would then meet the old limit.
+        expected_lines, expected_events = run_script(leader, ports)
+        usage = run_zkcli(leader, ["help"])
     documented = set(re.findall(r"(?m)^\t(\w+) ", usage))
     assert documented == {command.split()[0] for command in COMMANDS} | {"quit"}
     assert any(line.endswith(" - history") for line in expected_lines), "zkCli.sh did not finish the script"

@@ -41,7 +41,7 @@ _PROPERTIES = {
 
 @contextlib.contextmanager
 def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
-    """Start a standalone server, or an ensemble whose IDs start at 0, and provide the client endpoints.
+    """Start a standalone server, or an ensemble whose IDs start at 0, and provide the client endpoints, leader first.
 
     Skip the test if ZooKeeper is not installed.
     """
@@ -65,7 +65,7 @@ def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
             stack.callback(processes[-1].kill)
         for endpoint, process in zip(endpoints, processes, strict=True):
             eventually(partial(_is_serving, endpoint, process), f"ZooKeeper serves {endpoint}", 120, every_s=0.1)
-        yield endpoints
+        yield sorted(endpoints, key=lambda endpoint: b"Mode: leader" not in _server_report(endpoint, timeout_s=60))
 
 
 def _start_server(java: str, directory: Path, server: int, settings: list[str]) -> subprocess.Popen[bytes]:
@@ -83,11 +83,15 @@ def _start_server(java: str, directory: Path, server: int, settings: list[str]) 
 
 def _is_serving(endpoint: str, process: subprocess.Popen[bytes]) -> bool:
     assert process.poll() is None, "ZooKeeper did not start"
-    host, port = endpoint.split(":")
     try:
         # ZooKeeper may never respond to a command that it receives during startup.
-        with socket.create_connection((host, int(port)), timeout=2) as connection:
-            connection.sendall(b"srvr")
-            return b"Mode: " in b"".join(iter(partial(connection.recv, 4096), b""))
+        return b"Mode: " in _server_report(endpoint, timeout_s=2)
     except OSError:
         return False
+
+
+def _server_report(endpoint: str, timeout_s: float) -> bytes:
+    host, port = endpoint.split(":")
+    with socket.create_connection((host, int(port)), timeout=timeout_s) as connection:
+        connection.sendall(b"srvr")
+        return b"".join(iter(partial(connection.recv, 4096), b""))
