@@ -69,6 +69,25 @@ def test_late_keep_alive_does_not_revive_expired_session(simulate: Simulate) -> 
     simulate(_stall_past_ttl, service="etcd", seeds=1, clients=1, duration_s=TTL_S, faults="none")
 
 
+async def _lose_keep_alives(world: ClientWorld) -> None:
+    class UnansweredClient(EtcdClient):
+        """A client that receives no response to its keep-alives, although the server renews the lease."""
+
+        async def keep_alive(self, lease: int) -> LeaseKeepAliveResponse:
+            response = await super().keep_alive(lease)
+            await asyncio.Event().wait()
+            return response
+
+    async with UnansweredClient(world.servers, world.random) as etcd:
+        session = await open_session(etcd, TTL_S, b"me", 10.0)
+        await asyncio.sleep(TTL_S)
+        assert not session.is_live
+
+
+def test_unacknowledged_keep_alive_does_not_extend_session(simulate: Simulate) -> None:
+    simulate(_lose_keep_alives, service="etcd", seeds=1, clients=1, duration_s=TTL_S, faults="none")
+
+
 async def _write_without_fencing(world: ClientWorld) -> None:
     """Buggy client: after a stall, another client may have acquired the lock and written."""
     async with quorate.AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock) as client:

@@ -24,6 +24,7 @@ from quorate.consensus.api.replica import (
     SnapshotReceived,
     Tick,
     TransferLeadership,
+    Wake,
 )
 from quorate.consensus.common.validation import MAX_TERM_JUMP, MAX_TERM_OR_INDEX
 from quorate.consensus.paxos import messages as paxos
@@ -219,7 +220,37 @@ def test_a_compacted_server_restarts_from_its_snapshot(protocol: str) -> None:
     assert cluster.servers[2].applied == cluster.servers[3].applied
 
 
+def test_restarted_follower_ignores_the_read_index_of_its_previous_process(protocol: str) -> None:
+    cluster = cluster_with_leader(protocol, 3)
+    to_follower: list[Message] = []
+
+    def record(envelope: Envelope) -> bool:
+        if envelope.to == 1:
+            to_follower.append(envelope.message)
+        return True
+
+    cluster.step(1, ReadIndex(7))
+    settle(cluster, record)
+    stale_response = to_follower[-1]
+    cluster.crash(1)
+    cluster.restart(1)
+    cluster.step(3, Propose(b"newer"))
+    for _ in range(2):
+        cluster.tick(3)
+        settle(cluster)
+    assert not cluster.step(1, ReadIndex(7)).reads_confirmed
+    assert not cluster.step(1, Receive(3, stale_response)).reads_confirmed
+
+
 # --- timing ------------------------------------------------------------------------------------
+
+
+def test_node_heartbeats_are_not_quorum_contact(protocol: str) -> None:
+    cluster = cluster_with_leader(protocol, 3)
+    elected_ms = cluster.now_ms
+    cluster.now_ms += 10_000
+    cluster.step(3, Wake({1: cluster.now_ms, 2: cluster.now_ms}))
+    assert cluster.servers[3].running().quorum_contact_ms() == elected_ms
 
 
 def test_quorum_contact_is_the_send_time_of_the_acknowledged_round(protocol: str) -> None:

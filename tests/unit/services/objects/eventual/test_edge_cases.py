@@ -49,6 +49,20 @@ def test_removal_spreads_with_its_dot_although_the_rows_are_equal() -> None:
     assert not any(cluster.table(node).early_removals for node in range(3))
 
 
+def test_session_token_covers_a_write_that_arrived_by_read_repair() -> None:
+    cluster = EventualCluster()
+    cluster.write(0, "ann", "add", item="tea", replicas=Replicas.ALL)
+    cluster.isolate(2)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster.frontend(0).eventual.peers, "send_durable", lambda node, body: None)
+        cluster.write(0, "ann", "add", item="jam")
+        assert cluster.read(1, "ann", replicas=Replicas.QUORUM)["items"] == ["jam", "tea"]
+        cluster.isolate(0)
+    problem = cluster.call(2, "ann", token=cluster.call(1, "ann").observed).problem
+    assert problem is not None, "node 2 lacks the jam, which the session has seen"
+    assert problem.code == "unavailable"
+
+
 def keep_writing(cluster: EventualCluster, node: int, interval_s: float) -> None:
     def write() -> None:
         eventual, target = cluster.frontend(node).eventual, ObjectName("cart", "busy")
