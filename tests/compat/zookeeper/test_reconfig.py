@@ -139,8 +139,12 @@ def test_pings_are_answered_while_a_request_waits_for_a_stuck_change(make_cluste
     cluster.start_node(new := cluster.new_node(3))
     new.require_status()
     data, _ = client.reconfig(line_of(new, "observer"), None, None)
+    cluster.wait_until_joined(3)
     new.kill()
-    cluster.command("member", "promote", "3", "--force", "--timeout", "1")
+    # A leader would still promote a dead learner that responded recently and has every entry up to its last heartbeat.
+    client.create("/missed")
+    pause(2 * new.config.timing.election_timeout_ms / 1000)
+    succeed(cluster.command("member", "promote", "3", "--force", "--no-wait"))
     with RawClient(cluster.nodes[0].config.listen["zookeeper"]) as raw:
         raw.open_session(10_000)
         raw.socket.sendall(frame(EMPTY_RECONFIG))
