@@ -79,6 +79,18 @@ def contents_of(directory: Path) -> dict[Path, bytes | None]:
     ],
 )
 def test_command_refuses_old_data_and_changes_nothing(old: Path, command: str) -> None:
+    assert_refused(old, command)
+
+
+@pytest.mark.integration
+@pytest.mark.processes
+@pytest.mark.parametrize("command", ["node --config node.toml", f"wal inspect {DATA}/log --verify-only"])
+def test_old_wal_without_identity_file_is_refused_and_not_quarantined(old: Path, command: str) -> None:
+    (old / DATA / "identity.json").unlink()
+    assert_refused(old, command)
+
+
+def assert_refused(old: Path, command: str) -> None:
     before = contents_of(old)
     result = subprocess.run(
         [sys.executable, "-m", "quorate", *command.split()],

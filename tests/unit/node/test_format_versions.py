@@ -16,7 +16,7 @@ from tests.support.node.zookeeper_clients import make_client
 
 FORMATS = {
     "quorate.common.runtime.format_version.NEWEST": f"identity.json has format {NEWEST}",
-    "quorate.storage.wal.segments.FORMAT_VERSION": r"log/0+1\.segment has format 2",
+    "quorate.storage.wal.segments.FORMAT_VERSION": r"log/0+1\.segment has format 3",
     "quorate.consensus.raft.hard_state._VERSION": "the Raft hard state in the WAL has format 1",
     "quorate.consensus.zab.hard_state._VERSION": "the ZAB hard state in the WAL has format 1",
     "quorate.storage.snapshots.FORMAT_VERSION": r"snapshots/0-.*\.snapshot has format 1",

@@ -14,7 +14,7 @@ to 8 bytes.
 ```text
 Segment header
  0-7    "QUORLOG" and a newline
- 8-11   file version, 2
+ 8-11   file version, 3
 16-23   sequence number
 24-31   file size
 32-39   end offset of the previous segment
@@ -55,7 +55,8 @@ from google_crc32c import extend, value
 
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState, TruncateFrom
 
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 3
+"""Version 2 has the same layout, but entries of development formats. It is refused even without an identity file."""
 
 SEGMENT_MAGIC: Final = b"QUORLOG\n"
 _SEGMENT_HEADER: Final = struct.Struct("<8sIIQQQQ12s")

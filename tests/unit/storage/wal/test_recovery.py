@@ -301,7 +301,7 @@ def test_wal_segment_embedded_in_payload_is_not_parsed_as_blocks() -> None:
     assert recovery.torn_tail is not None
 
 
-@pytest.mark.parametrize("version", [1, 3])
+@pytest.mark.parametrize("version", [2, 4])
 def test_unsupported_format_is_not_reported_as_corruption(version: int, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimulatedDisk()
     log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
@@ -310,7 +310,7 @@ def test_unsupported_format_is_not_reported_as_corruption(version: int, monkeypa
     header = encode_segment_header(SegmentHeader(1, SEGMENT_BYTES, 0, 1))
     monkeypatch.undo()
     overwrite(disk, segment_path("log", 1), 0, header)
-    with pytest.raises(UnknownFormatError, match=rf"format {version}.*reads format 2"):
+    with pytest.raises(UnknownFormatError, match=rf"format {version}.*reads format 3"):
         WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
 
 
