@@ -31,6 +31,8 @@ Record kinds:
   entry      a batch of commands at one index of the group's log
   truncate   discards the entries from an index on, which another leader has replaced
   compacted  a snapshot covers all entries up to an index
+  applied    the node has applied all entries up to an index
+  discard    discards all earlier records of the group; later ones belong to a new replica
   metadata   the group's service, replica set and shard; for group 0, the last known slot map
   oldest     segments before a given number are no longer needed
   closed     the node shut down cleanly
