@@ -177,7 +177,7 @@ class SimulatedProcess:
         if work:
             self.spend(self.random.uniform(0.0, self._behavior.max_step_s))
 
-    # --- quorate.objects.worker.main.System ------------------------------------------------------
+    # --- quorate.objects.worker.main.WorkerSystem ------------------------------------------------
 
     async def connect(self, pipe: WorkerPipe) -> None:
         self._process_pipe = pipe
