@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -250,6 +251,23 @@ def test_killed_machine_runs_no_code_including_finally_blocks() -> None:
     simulation.run_until(20)
     gc.collect()
     assert ran == ["beat"] * 3
+
+
+def test_tasks_that_a_killed_machine_never_started_cause_no_warning() -> None:
+    async def never_started() -> None:
+        raise AssertionError("a killed machine ran a task")
+
+    gc.collect()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        simulation = Simulation(0)
+        loop = simulation.boot(SERVER).loop
+        tasks = [loop.create_task(never_started())]
+        simulation.kill(SERVER)
+        tasks.append(loop.create_task(never_started()))  # The machine's code may still be unwinding its stack.
+        del simulation, loop, tasks
+        gc.collect()
+    assert [str(warning.message) for warning in caught] == []
 
 
 def test_machine_that_kills_itself_stops_mid_iteration() -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
+import inspect
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
@@ -315,7 +316,14 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         # A strong reference keeps the run deterministic.
         self.tasks[task] = None
         task.add_done_callback(self._discard_task)
+        if not self.machine.alive:
+            _close_if_unstarted(coro)
         return task
+
+    def close_unstarted_tasks(self) -> None:
+        """Close the coroutines that a killed machine will never start. This runs none of their code."""
+        for task in self.tasks:
+            _close_if_unstarted(task.get_coro())
 
     def _discard_task(self, task: asyncio.Task[Any]) -> None:
         self.tasks.pop(task, None)
@@ -421,3 +429,9 @@ def _reject_unsupported(options: dict[str, Any]) -> None:
     for name in ("ssl", "sock"):
         if options.get(name) is not None:
             raise NotImplementedError(f"{name} is not simulated")
+
+
+def _close_if_unstarted(coroutine: object) -> None:
+    """Prevent the warning that a coroutine was never awaited, which Python would issue at some later collection."""
+    if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+        coroutine.close()

@@ -94,6 +94,7 @@ class Simulation:
         """
         machine = self.machines.pop(host)
         machine.alive = False
+        machine.loop.close_unstarted_tasks()
         if power_loss:
             self.power_off(host)
         self.network.on_killed(machine, silent=power_loss)
