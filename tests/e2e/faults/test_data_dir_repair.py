@@ -204,14 +204,15 @@ def test_recover_creates_new_cluster_that_old_members_cannot_join(make_cluster: 
 
     # The old member cannot join the recovered cluster, even with all of its data.
     saved_data_dir.rename(returning.data)
+    since = len(returning.log_text())
     cluster.start_node(returning)
+    returning.wait_for_log("does not accept nodes of the old one", since)
+    # This is long enough for several elections, if any were possible.
     pause(3)
     after = eventually(cluster.members, "the survivor reports the members")
     assert [member["node"] for member in after["members"]] == [survivor.node]
     assert after["version"] == members["version"]
-    if returning.is_running():
-        assert returning.require_status().role != "leader"
-        returning.wait_for_log("cluster")
+    assert returning.require_status().role != "leader"
     survivor_client.create("/later-still", b"")
     returning.kill()
 
