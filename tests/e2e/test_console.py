@@ -278,7 +278,8 @@ def test_lost_response_is_reported_as_an_unknown_outcome(operator: Page) -> None
 
 
 def test_write_without_a_quorum_is_reported_as_an_unknown_outcome(make_cluster: MakeCluster, browser: Browser) -> None:
-    cluster = make_cluster(3, {}, services=["etcd"]).start()
+    # The write must reach the leader before it notices the suspended followers, even on a busy machine.
+    cluster = make_cluster(3, {"timing": {"election_timeout_ms": 1_500}}, services=["etcd"]).start()
     page = browser.new_context(locale="en-GB").new_page()
     leader, followers = cluster.leader(), cluster.followers()
     page.goto(f"http://{leader.config.listen.admin}/#/data")

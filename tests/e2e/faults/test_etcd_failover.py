@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from tests.support.e2e.cluster import Cluster, Node, eventually
+from tests.support.fixtures.process_cluster import MakeCluster
 
 M = TypeVar("M", bound=Message)
 
@@ -67,7 +68,9 @@ def error_message(future: grpc.Future[Any]) -> str:
     return "" if error is None else error.details() or ""
 
 
-def test_in_flight_writes_report_unknown_outcome_when_leader_fails(cluster: Cluster) -> None:
+def test_in_flight_writes_report_unknown_outcome_when_leader_fails(make_cluster: MakeCluster) -> None:
+    # The writes must reach the followers before these give up on the suspended leader, even on a busy machine.
+    cluster = make_cluster(3, {"timing": {"election_timeout_ms": 1_500}}, services=["etcd"]).start()
     leader = cluster.leader()
     clients = [Client(node) for node in cluster.nodes if node is not leader]
     for client in clients:
