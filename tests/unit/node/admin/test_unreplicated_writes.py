@@ -108,6 +108,7 @@ def test_removal_is_refused_until_the_writes_are_replicated() -> None:
     cluster.muted = set()
     assert cluster.change(Remove(0, 3)).rejection is None
     assert cluster.call(0, "home", "") == {"views": 1}
+    cluster.sleep(0.1)  # Start the tasks that the change has created, or Python warns about them later.
 
 
 @pytest.mark.integration

@@ -180,6 +180,7 @@ def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: in
     cluster.pass_time(2)
     cluster.request(lambda operations: operations.move(1, nodes[0], target))
     cluster.settle(lambda: target in cluster.shard(1).nodes)
+    cluster.pass_time(0.1)  # Start the tasks that the change has created, or Python warns about them later.
 
 
 @pytest.mark.integration
