@@ -147,11 +147,8 @@ def test_pings_are_answered_while_a_request_waits_for_a_stuck_change(make_cluste
     succeed(cluster.command("member", "promote", "3", "--force", "--no-wait"))
     with RawClient(cluster.nodes[0].config.listen["zookeeper"]) as raw:
         raw.open_session(10_000)
-        raw.socket.sendall(frame(EMPTY_RECONFIG))
-        # The node answers only those pings early that arrive after it has parsed the reconfig request.
-        parsed = f"recved=1,sent=1,sid={raw.session % (1 << 64):#x},"
-        eventually(lambda: parsed in client.command(b"cons"), "the node has parsed the reconfig request")
-        raw.socket.sendall(frame(get_data_body(2, CONFIG)) + frame(request_body(PING_XID, Op.PING, b"")))
+        requests = EMPTY_RECONFIG, get_data_body(2, CONFIG), request_body(PING_XID, Op.PING, b"")
+        raw.socket.sendall(b"".join(map(frame, requests)))
         replies = [struct.unpack_from(">i8xi", raw.read_frame()) for _ in range(3)]
     assert replies == [(PING_XID, ErrorCode.OK), (1, ErrorCode.RECONFIG_IN_PROGRESS), (2, ErrorCode.OK)]
     assert client.get(CONFIG)[0] == data

@@ -272,11 +272,7 @@ class Connection(asyncio.Protocol):
         backlog = self.requests.backlog
         if backlog or self.pause_reasons:
             backlog += data
-            if self.pause_reasons & PauseReason.RECONFIG and self.state is ConnectionState.OPEN:
-                for _ in range(self.requests.take_pings()):
-                    if self.is_active():
-                        self._ping()
-                        self.scheduler.schedule(self)
+            self._answer_pings_during_reconfig()
             if len(backlog) > MAX_BACKLOG_BYTES:
                 self._update_budget(len(backlog))
             if self.pause_reasons or len(backlog) < self.requests.needed_bytes:
@@ -302,7 +298,15 @@ class Connection(asyncio.Protocol):
         if offset < len(data) and self.is_active():
             self.requests.backlog[:0] = data[offset:] if offset else data
         if self.pause_reasons:
+            self._answer_pings_during_reconfig()
             self.update_reading()
+
+    def _answer_pings_during_reconfig(self) -> None:
+        if self.pause_reasons & PauseReason.RECONFIG and self.state is ConnectionState.OPEN:
+            for _ in range(self.requests.take_pings()):
+                if self.is_active():
+                    self._ping()
+                    self.scheduler.schedule(self)
 
     def is_active(self) -> bool:
         """Return whether the connection is neither closing nor closed."""
