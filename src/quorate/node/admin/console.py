@@ -197,7 +197,9 @@ class Console:
         A page requests a view again only after the next write, so it would show an outdated response indefinitely.
         """
         params = tuple(query.get(name, "") for name in ("service", "view", "path", "after", "search"))
-        key, min_index = (*params, str(include_values)), self._applied_index(params[0])
+        # A service that is disabled and enabled again has a new group, whose log index starts again from zero.
+        key = (*params, str(include_values), str(self._group_id(params[0])))
+        min_index = self._applied_index(params[0])
         expires_ms, index, _ = self._cache.get(key, (0, min_index, None))
         if index < min_index and (wait_ms := expires_ms - self._now_ms()) > 0:
             await asyncio.sleep(wait_ms / 1000)
@@ -207,6 +209,11 @@ class Console:
                 return cached
             return await self._compute_view(key, include_values)
 
+    def _group_id(self, service: str) -> int | None:
+        """Return the ID of the service's group, or of its first shard. Return None if the service is disabled."""
+        servers: list[HostedRouter | ReplicatedGroup] = [*self._routers(), *self._groups()]
+        return next((server.group_id for server in servers if server.service_name == service), None)
+
     def _applied_index(self, service: str) -> int:
         """Return a number that grows with the service's writes. For a sharded service, time stands in for them."""
         if any(hosted.service_name == service and hosted.shard_map().version for hosted in self._routers()):
@@ -214,7 +221,7 @@ class Console:
         return next((group.applied_index for group in self._groups() if group.service_name == service), 0)
 
     async def _compute_view(self, key: tuple[str, ...], include_values: bool) -> Response:
-        service, view, path, after, search, _ = key
+        service, view, path, after, search, *_ = key
         now_ms, index = self._now_ms(), self._applied_index(service)
         browser = self._browser(service)
         result: Awaitable[Any]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 from collections.abc import AsyncGenerator, Mapping
@@ -12,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
-from quorate.net.http1.messages import Request, Response, StreamingResponse
+from quorate.net.http1.messages import BadRequestError, Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
 from quorate.node.monitoring import event_log
 from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
@@ -22,7 +23,9 @@ from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
+from quorate.services.membership.commands import DropGroup
 from quorate.services.web import CONTENT_SECURITY_POLICY, load_page
+from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.paths import ROOT
 
@@ -218,6 +221,25 @@ def test_operator_can_transfer_leadership_through_a_follower() -> None:
         event for event in cluster.nodes[leader].event_log.events if event.kind == EVENT_LEADERSHIP_TRANSFERRED
     ]
     assert [(event.service, event.node, event.reason) for event in transfers] == [("zookeeper", other, "request")]
+
+
+def test_cached_view_does_not_outlive_its_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.node.admin.console.CACHE_TTL_MS", 60_000)
+    cluster = Cluster()
+    cluster.create()  # The last service cannot be disabled.
+
+    async def list_root() -> HTTPStatus:
+        request = Request("GET", "/-/data", "service=zookeeper&view=entries", HEADERS)
+        pending = cluster.nodes[0].admin_router.handle(request)
+        assert inspect.isawaitable(pending) and isinstance(response := await pending, Response)
+        return response.status
+
+    assert cluster.simulation.run(cluster.machine(0), list_root()) is HTTPStatus.OK
+    cluster.execute(DropGroup(SERVICE_GROUP))
+    cluster.wait_for(lambda: not cluster.holders(SERVICE_GROUP) or None)
+    with pytest.raises(BadRequestError, match="'zookeeper' does not exist"):
+        cluster.simulation.run(cluster.machine(0), list_root())
+    cluster.close()
 
 
 # --- static files ----------------------------------------------------------------------------------------

@@ -26,10 +26,11 @@ const keyOf = (path) => `${group}\n${path}`;
 const query = (values) => `/-/data?${new URLSearchParams({ service, ...values })}`;
 
 async function load(path, after = "") {
+  const key = keyOf(path); // the user may select another service before the response arrives
   const page = await request(query({ view: "entries", path, after }));
-  const cached = directories.get(keyOf(path));
+  const cached = directories.get(key);
   const entries = after ? [...cached.entries, ...page.entries] : page.entries;
-  directories.set(keyOf(path), { entries, next: page.next, isOpen: true });
+  directories.set(key, { entries, next: page.next, isOpen: true });
   scheduleRender();
 }
 
