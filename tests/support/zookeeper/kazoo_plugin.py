@@ -1,7 +1,8 @@
 """A pytest plugin that runs kazoo's own test suite on Quorate.
 
 kazoo's tests start and stop their servers through the module `kazoo.testing.common`. This plugin replaces that module
-with one that manages Quorate nodes, and translates ZooKeeper's settings. The tests and the client are not changed:
+with one that manages Quorate nodes, and translates ZooKeeper's settings. The tests are not changed, and the client
+only in the timing of one error (see `delay_sasl_failure`):
 
     pytest -p tests.support.zookeeper.kazoo_plugin --pyargs kazoo.tests.test_sasl
 """
@@ -18,8 +19,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import pytest
+from kazoo.exceptions import AuthFailedError
+from kazoo.protocol.connection import ConnectionHandler
+
 from quorate.common.security.ca import CertificateAuthority
-from tests.support.e2e.cluster import Cluster, Node
+from tests.support.e2e.cluster import Cluster, Node, eventually
 
 LOG_TAIL_LINES = 30
 
@@ -111,6 +116,25 @@ class ManagedCluster:
             "client_cert": self._client_certificate.read_bytes(),
             "ca_cert": (self._directory / "ca.pem").read_bytes(),
         }
+
+
+@pytest.fixture(autouse=True)
+def delay_sasl_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove a race between two of kazoo's threads, which does not depend on the server.
+
+    `test_invalid_sasl_auth` expects `AuthFailedError` from the first request of `start()`. If the connection thread
+    handles the rejection before `start()` has woken up and queued that request, `start()` reports a timeout instead.
+    """
+    authenticate = ConnectionHandler._authenticate_with_sasl
+
+    def authenticate_and_wait(handler: ConnectionHandler, host: str, timeout: float) -> None:
+        try:
+            authenticate(handler, host, timeout)
+        except AuthFailedError:
+            eventually(lambda: handler.client._queue, "the client has queued its first request")
+            raise
+
+    monkeypatch.setattr(ConnectionHandler, "_authenticate_with_sasl", authenticate_and_wait)
 
 
 replacement = sys.modules["kazoo.testing.common"] = ModuleType("kazoo.testing.common")
