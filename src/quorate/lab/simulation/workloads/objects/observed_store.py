@@ -12,6 +12,7 @@ from quorate.lab.simulation.workloads.etcd.observed_store import COMMAND_COUNT, 
 from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
+from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import QUEUE_COUNT
@@ -52,6 +53,15 @@ class ObservedStore(ObjectsStore):
         if after[0] < before[0] or after[1] < before[1]:
             text = f"node {self._node}: (revision, log time) went backwards from {before} to {after}"
             self._checker.report_violation("revision order", text)
+
+    def _write(self, commit: Commit) -> int:
+        revision = super()._write(commit)
+        # Waiting for the final checks is not enough: a task that repeats forever exhausts the memory first.
+        for task_id in commit.completed_tasks:
+            if self.tasks.is_pending(task_id.encode()):
+                text = f"node {self._node}: task {task_id} is still pending after revision {revision} completed it"
+                self._checker.report_violation("exactly once", text)
+        return revision
 
     def checksum(self, part: bytes) -> int:
         checksum = super().checksum(part)
