@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -88,6 +89,14 @@ def test_command_refuses_old_data_and_changes_nothing(old: Path, command: str) -
 def test_old_wal_without_identity_file_is_refused_and_not_quarantined(old: Path, command: str) -> None:
     (old / DATA / "identity.json").unlink()
     assert_refused(old, command)
+
+
+@pytest.mark.integration
+@pytest.mark.processes
+def test_old_snapshots_without_identity_file_and_wal_are_refused(old: Path) -> None:
+    (old / DATA / "identity.json").unlink()
+    shutil.rmtree(old / DATA / "log")
+    assert_refused(old, "node --config node.toml")
 
 
 def assert_refused(old: Path, command: str) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Callable, Collection, Coroutine, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +29,7 @@ from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError
 from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine_at_next_start
 from quorate.storage.disk.api import Disk
-from quorate.storage.snapshots import SnapshotStore
+from quorate.storage.snapshots import CorruptSnapshotError, SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import TornTail
 
@@ -155,6 +156,8 @@ def open_data_dir(
             "the data directory has a WAL but no identity file, so it is unknown which cluster it belongs to"
         )
     snapshots = SnapshotStore(disk)
+    if stored_identity is None:
+        _check_no_snapshots(snapshots)
     groups = {group: log for group, log in recovery.groups.items() if not is_local_group(group)}
     local_logs = {group: log for group, log in recovery.groups.items() if is_local_group(group)}
     if stored_identity is not None and stored_identity.cluster_id:
@@ -173,6 +176,19 @@ def open_data_dir(
     _prepare_for_writes(wal, snapshots, recovery.torn_tail)
     identity = Identity.open(disk, config.cluster, config.node, new_incarnation(), format_protocols(protocols))
     return DataDirectory(identity, wal, snapshots, groups, local_logs, {}, protocols, None, is_writable=True)
+
+
+def _check_no_snapshots(snapshots: SnapshotStore) -> None:
+    """Refuse a directory in which only snapshots remain, because a new member would take them for its own."""
+    leftovers = [info for group in sorted(snapshots.groups()) for info in snapshots.list_snapshots(group)]
+    for info in leftovers:
+        # Data of another format must raise UnknownFormatError, so that it is not quarantined.
+        with suppress(CorruptSnapshotError), closing(snapshots.open(info)) as slices:
+            next(slices, None)
+    if leftovers:
+        raise CorruptDataError(
+            "the data directory has snapshots but no identity file, so it is unknown which cluster it belongs to"
+        )
 
 
 def _prepare_for_writes(wal: WriteAheadLog, snapshots: SnapshotStore, torn_tail: TornTail | None) -> None:

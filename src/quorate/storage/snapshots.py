@@ -5,7 +5,7 @@ string produced by the store, whose order and boundaries are preserved), and an 
 
 ```text
  0-7    "QUORSNAP"
- 8-11   file version, 1
+ 8-11   file version, 2
 12-15   group
 16-23   index
 24-31   term
@@ -37,7 +37,8 @@ from google_crc32c import extend, value
 from quorate.common.runtime import format_version
 from quorate.storage.disk.api import Disk, DiskFullError, File
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Version 1 has the same layout, but the contents of development formats."""
 _MAGIC: Final = b"QUORSNAP"
 _HEADER: Final = struct.Struct("<8sIIQQ32s")
 _CRC: Final = struct.Struct("<I")

@@ -19,7 +19,7 @@ FORMATS = {
     "quorate.storage.wal.segments.FORMAT_VERSION": r"log/0+1\.segment has format 3",
     "quorate.consensus.raft.hard_state._VERSION": "the Raft hard state in the WAL has format 1",
     "quorate.consensus.zab.hard_state._VERSION": "the ZAB hard state in the WAL has format 1",
-    "quorate.storage.snapshots.FORMAT_VERSION": r"snapshots/0-.*\.snapshot has format 1",
+    "quorate.storage.snapshots.FORMAT_VERSION": r"snapshots/0-.*\.snapshot has format 2",
     "quorate.services.zookeeper.store.snapshot.FORMAT_VERSION": "the ZooKeeper snapshot has format 4",
     "quorate.services.membership.store._FORMAT": "the list of members has format 2",
 }

@@ -16,6 +16,8 @@ from quorate.node.membership.peer_admission import ADDRESS_ROTATION_MS, SINGLE_N
 from quorate.services.membership.commands import Add, FormCluster, Member, Promote
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity
+from quorate.storage.snapshots import SnapshotStore
+from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
@@ -113,6 +115,20 @@ def test_wal_without_an_identity_file_is_quarantined() -> None:
     cluster.wait_for(lambda: (cluster.is_settled(3) and len(cluster.voters()) == 3) or None)
     assert "damaged-1" in {name.split("/")[0] for name in disk.list("")}
     assert len(cluster_ids(cluster)) == 1
+    cluster.close()
+
+
+def test_snapshots_without_a_wal_and_an_identity_file_are_quarantined() -> None:
+    cluster = Cluster()
+    cluster.take_snapshots(0)
+    disk = cluster.disks[0]
+    cluster.wait_for(lambda: SnapshotStore(disk).groups() or None)
+    cluster.kill(0)
+    for path in (IDENTITY_FILE_NAME, *(f"log/{name}" for name in disk.list("log"))):
+        disk.remove(path)
+    cluster.start(0)
+    cluster.wait_for(lambda: (cluster.is_settled(3) and len(cluster.voters()) == 3) or None)
+    assert disk.list("damaged-1/snapshots")
     cluster.close()
 
 
