@@ -231,7 +231,9 @@ def test_cached_view_does_not_outlive_its_service(monkeypatch: pytest.MonkeyPatc
     async def list_root() -> HTTPStatus:
         request = Request("GET", "/-/data", "service=zookeeper&view=entries", HEADERS)
         pending = cluster.nodes[0].admin_router.handle(request)
-        assert inspect.isawaitable(pending) and isinstance(response := await pending, Response)
+        assert inspect.isawaitable(pending)
+        response = await pending
+        assert isinstance(response, Response)
         return response.status
 
     assert cluster.simulation.run(cluster.machine(0), list_root()) is HTTPStatus.OK
