@@ -37,7 +37,7 @@ MIB = 1 << 20
 
 def write_snapshot(path: Path, keys: int) -> None:
     """Write an etcd snapshot file with `keys` keys of one version each."""
-    store = EtcdStore(1 << 40)
+    store = EtcdStore()
     for number in range(keys):
         store._keyspace.load(KeyVersion(b"/bench/%09d" % number, b"v" * VALUE_BYTES, number + 2, number + 2, 1, 0))
     store.revision = keys + 1

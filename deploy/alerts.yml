@@ -48,19 +48,19 @@ groups:
           summary: "Disk full on {{ $labels.instance }}"
           description: "The node rejects writes until disk space is freed."
           runbook: docs/operations/troubleshoot.md#the-disk-is-full
-      - alert: QuorateEtcdFull
-        expr: max by (cluster) (quorate_service_value{service="etcd", part="frontend", name="alarm"}) == 1
-        labels: {severity: critical}
-        annotations:
-          summary: "The etcd keyspace of cluster {{ $labels.cluster }} has reached etcd.quota_bytes"
-          description: "Writes are rejected until keys are deleted or their history is compacted."
-          runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateQuotaReached
-        expr: max by (cluster, service, shard) (quorate_service_value{service!="etcd", part="frontend", name="alarm"}) == 1
+        expr: max by (cluster, service) (quorate_quota_used_bytes / quorate_quota_limit_bytes) >= 1
         labels: {severity: critical}
         annotations:
-          summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has reached limits.quota_bytes"
-          description: "Writes that add data are rejected until data is deleted."
+          summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has reached its storage quota"
+          description: "Writes that add data are rejected until space is freed. Run `quorate doctor` for the remedy."
+          runbook: docs/operations/troubleshoot.md#a-quota-is-reached
+      - alert: QuorateEtcdAlarmRaised
+        expr: max by (cluster) (quorate_service_value{service="etcd", part="frontend", name="raised_alarms"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A client has raised an etcd alarm in cluster {{ $labels.cluster }}"
+          description: "Requests are rejected until the alarm is cleared with `etcdctl alarm disarm`."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateDataDiverged
         expr: max by (cluster, service, shard) (quorate_divergent_voters) > 0
@@ -100,6 +100,14 @@ groups:
           summary: "{{ $labels.instance }} is connected to only {{ $value }} members of cluster {{ $labels.cluster }}"
           description: "Prometheus can scrape every node, so check the network between the nodes."
           runbook: docs/operations/troubleshoot.md#nodes-cannot-connect-to-each-other
+      - alert: QuorateQuotaNearlyReached
+        expr: max by (cluster, service) (quorate_quota_used_bytes / quorate_quota_limit_bytes) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its storage quota"
+          description: "Delete data or raise the quota before writes are rejected."
+          runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateHighApplyLag
         expr: quorate_apply_lag_entries > 10000
         for: 1m

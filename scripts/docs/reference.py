@@ -28,7 +28,7 @@ from quorate.cli.main import SECTIONS, main
 from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
-from quorate.net.wire.admin import BackupStatus, GroupStatus, NodeStatus, RouterStatus
+from quorate.net.wire.admin import BackupStatus, GroupStatus, NodeStatus, QuotaStatus, RouterStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
@@ -181,7 +181,7 @@ def field_docstrings(cls: type) -> dict[str, str]:
 
 def format_default(field: dataclasses.Field[Any]) -> str:
     value = field.default
-    if value is dataclasses.MISSING:
+    if value is dataclasses.MISSING or "default" in field.metadata:
         return str(field.metadata.get("default", "required"))
     if value is None or value == "":
         return "unset"
@@ -226,6 +226,7 @@ def node_metrics() -> Iterator[str]:
         routers=(router,),
         backup=BackupStatus(destination="", interval_s=0, last_success_s=0),
         certificate_expiry_s={"etcd": 0},
+        quotas={"objects": QuotaStatus(0, 1, 1)},
         **leadership,
     )
     memory = MemoryBudget()

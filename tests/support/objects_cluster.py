@@ -25,7 +25,6 @@ from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 from quorate.services.objects.shard import ShardFrontend
-from quorate.services.settings import ClientLimits
 from quorate.services.sharded import RouterHost
 
 T = TypeVar("T")
@@ -123,7 +122,8 @@ class Cluster:
         create_router = service.create_router
 
         def with_quota(host: RouterHost, config: FrontendConfig) -> Any:
-            return create_router(host, replace(config, limits=ClientLimits(quota_bytes=quota_bytes)))
+            config.quota.own_limit_bytes = config.quota.limit_bytes = quota_bytes
+            return create_router(host, config)
 
         service = replace(service, create_router=with_quota)
         self.simulation = Simulation(seed)

@@ -38,6 +38,7 @@ from quorate.node.data_dir import DataDirectory
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.decode_check import check_log, decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -94,6 +95,7 @@ class ManagedNode(Protocol):
     members: ClusterStore
     cluster_frontend: ClusterFrontend | None
     memory: MemoryBudget
+    quotas: QuotaTracker
     snapshotter: Snapshotter
 
     def frontend_config(self, hosted: HostedService) -> FrontendConfig: ...
@@ -474,6 +476,7 @@ class GroupManager:
             return
         # A stopped group never frees what still waits for it: late requests, or watches behind a partial entry.
         self._node.memory.remove_child(service)
+        self._node.quotas.release(service)
         if self._environment.connections is not None:
             self._environment.connections.remove(service)
         if all(record.service != service for record in self.seed_records):

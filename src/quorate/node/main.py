@@ -23,6 +23,7 @@ from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import FdLimit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
+from quorate.node.host.memory_limit import read_memory_limit
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.node import Node
@@ -121,6 +122,7 @@ async def run_until_stopped(
         random.SystemRandom(),
         os.getpid(),
         owns_loop=True,
+        memory_limit_bytes=read_memory_limit(),
         connections=connections,
     )
     try:

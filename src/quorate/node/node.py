@@ -55,12 +55,14 @@ from quorate.node.data_dir import DataDirectory, FormatRecorder, open_data_dir, 
 from quorate.node.dispatcher import MessageDispatcher
 from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
 from quorate.node.host.environment import NodeEnvironment
+from quorate.node.host.memory_limit import client_memory_bytes
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.diagnostics import DiagnosticsReporter
 from quorate.node.monitoring.metrics import PrometheusExporter
+from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -145,7 +147,7 @@ class Node:
         seed_names = [hosted.service.name for hosted in seeds]
         self._monitor = NodeMonitor(config, seed_names, self._now_ms, environment.wall_ms)
         self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
-        self.memory = MemoryBudget(config.limits.memory_bytes)
+        self.memory = MemoryBudget(client_memory_bytes(config, environment.memory_limit_bytes))
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._save_members_task: asyncio.Task[None] | None = None
@@ -175,6 +177,7 @@ class Node:
         self._quiescence = Quiescence(config.timing, self._links, lambda: self._host)
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
+        self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self._groups)
         self._disk_tracker = DiskFullTracker(self._wal, self._links, self._groups, driver.schedule)
         self.format_recorder = FormatRecorder(data_dir, self._now_ms, self.spawn, driver.schedule)
         self._host = _NodeGroupHost(self, data_dir, driver, outbox, self._disk_tracker, self._monitor, environment)
@@ -274,6 +277,7 @@ class Node:
             self._groups,
             self._quiescence.awake,
             self._host,
+            self.quotas,
             self.event_log.on_peer_stopping,
         )
 
@@ -395,6 +399,7 @@ class Node:
             metrics=self._monitor.metrics,
             scheduler=self._scheduler,
             memory=self.memory.child(hosted.service.name),
+            quota=self.quotas.quota_of(hosted.service.name),
             connections=budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare(),
             credentials=self._security.credentials(hosted.service.name),
             reload_credentials=self._security.reload,

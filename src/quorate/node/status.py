@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 
 from quorate._version import __version__
 from quorate.common.runtime import format_version
+from quorate.common.runtime.memory import MemoryBudget
 from quorate.net.wire.admin import (
     ConsoleStatus,
     DirectoryStatus,
@@ -30,6 +31,7 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitor import NodeMonitor
+from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.context import SecurityContext
 from quorate.services.membership.store import ClusterStore
@@ -43,6 +45,8 @@ class ReportedNode(Protocol):
     config: NodeConfig
     members: ClusterStore
     peer_status: PeerTracker
+    memory: MemoryBudget
+    quotas: QuotaTracker
     failed: asyncio.Future[BaseException]
     is_stopping: bool
 
@@ -117,6 +121,9 @@ class StatusReporter:
             groups=groups,
             routers=routers,
             service_problems=manager.problems(),
+            quotas=node.quotas.describe({part.service for parts in (groups, routers) for part in parts}),
+            memory_limit_bytes=self._environment.memory_limit_bytes,
+            client_memory_bytes=node.memory.limit_bytes,
             wal_bytes=wal.size_bytes(),
             wal_segments=len(wal.segments()),
             disk_full=wal.is_full,

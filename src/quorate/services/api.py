@@ -28,6 +28,7 @@ from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.common.browse import DataBrowser
+from quorate.services.common.quota import StorageQuota
 from quorate.services.settings import ClientLimits
 
 Waiter: TypeAlias = Any
@@ -879,6 +880,8 @@ class FrontendConfig:
     """Runs all work that is too long for one event loop callback. The frontends of a node share it."""
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     """This listener's part of the node's tree of memory budgets."""
+    quota: StorageQuota = field(default_factory=StorageQuota)
+    """The service's storage quota. The frontend reports its usage there, and enforces it."""
     connections: ConnectionShare = field(default_factory=ConnectionShare)
     """This listener's part of the open file limit, which can lower `limits.max_connections` at any time."""
     data_dir: str = ""

@@ -73,6 +73,15 @@ class ServiceSpec:
     """Tells the operator what the clients observe after a restore that advances the revision."""
     extra_listeners: tuple[ListenerSpec, ...] = ()
     """Further listeners, which never use TLS. The frontend finds them in `FrontendConfig.extra_addresses`."""
+    quota_setting: str = "limits.quota_bytes"
+    """The dotted key of the service's storage quota."""
+    free_space_advice: str = "delete data"
+    """Tells the operator how to get below the storage quota."""
+
+    @property
+    def quota_advice(self) -> str:
+        """The remedies for a storage quota that is reached."""
+        return f"{self.free_space_advice}, or raise {self.quota_setting} on every node and restart them in turn"
 
     @property
     def listeners(self) -> tuple[ListenerSpec, ...]:
@@ -107,6 +116,7 @@ _SPECS: Final = (
         protocol="zab",
         is_default=True,
         restore_effect="all sessions have expired, and their ephemeral znodes are deleted",
+        free_space_advice="delete znodes (`zkCli.sh deleteall PATH`)",
     ),
     ServiceSpec(
         name="etcd",
@@ -119,6 +129,8 @@ _SPECS: Final = (
         alpn=("h2", "http/1.1"),
         is_default=True,
         restore_effect="the revision is marked compacted, so a watch that resumes is cancelled and must list again",
+        quota_setting="etcd.quota_bytes",
+        free_space_advice="delete keys and then compact the history (`etcdctl del`, `etcdctl compact REVISION`)",
     ),
     ServiceSpec(
         name="objects",
@@ -130,6 +142,7 @@ _SPECS: Final = (
         config_type=ObjectsConfig,
         launcher="quorate serve FILE",
         restore_effect="every object has a new revision",
+        free_space_advice="delete objects or cancel tasks (`quorate task list`)",
     ),
     ServiceSpec(
         name="consul",
@@ -140,6 +153,7 @@ _SPECS: Final = (
         config_type=ConsulConfig,
         restore_effect="every result has a new index, so a blocking query that resumes returns at once",
         extra_listeners=(ListenerSpec("dns", "DNS", 8600, uses_udp=True),),
+        free_space_advice="delete keys (`consul kv delete -recurse PREFIX`), sessions, services or ACL tokens",
     ),
 )
 

@@ -14,6 +14,11 @@ def int_setting(default: int, low: int, high: int) -> Any:
     return field(default=default, metadata={"low": low, "high": high})
 
 
+def memory_setting(low: int) -> Any:
+    """Declare a size in bytes that is None by default, in which case the node derives it from its memory limit."""
+    return field(default=None, metadata={"low": low, "high": 1 << 40, "default": "see description"})
+
+
 def path_setting(description: str, *, required: str = "") -> Any:
     """Declare a setting that holds the path of a `description`.
 
@@ -57,8 +62,4 @@ class ClientLimits:
     max_output_buffer_bytes: int = int_setting(4 << 20, 64 << 10, 1 << 30)
     """The maximum number of bytes of additional responses that may queue up for a client that has stopped reading.
     Beyond it, the node closes the connection. It must be at least `max_request_bytes`.
-    """
-    quota_bytes: int = int_setting(2 << 30, 1 << 20, 1 << 40)
-    """The storage quota, in bytes, which applies separately to ZooKeeper, objects and Consul. Once it is reached,
-    writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead.
     """

@@ -262,7 +262,7 @@ def test_rejected_calls_report_the_reason() -> None:
 
 
 def test_health_probes_report_failing_checks() -> None:
-    options = EtcdConfig(quota_bytes=4_000, max_request_bytes=4_000)
+    options = EtcdConfig(quota_bytes=500)
     with running_frontends(options=options) as frontends:
         server = endpoint_of(frontends)
         assert fetch(server, "/readyz?verbose")[1].splitlines()[-1] == "ok"

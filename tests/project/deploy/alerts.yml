@@ -61,9 +61,7 @@ tests:
       - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x30"}
       - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x30"}
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
-      - series: quorate_service_value{cluster="shop", instance="db0", service="etcd", part="frontend", name="alarm"}
-        values: "1x30"
-      - series: quorate_service_value{cluster="shop", instance="db0", service="objects", part="frontend", name="alarm"}
+      - series: quorate_service_value{cluster="shop", service="etcd", part="frontend", name="raised_alarms"}
         values: "1x30"
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
@@ -83,14 +81,33 @@ tests:
           - {labels: '{alertname="QuorateDataDiverged"}', value: 1}
           - {labels: '{alertname="QuorateDiskFull"}', value: 1}
           - {labels: '{alertname="QuorateFrequentLeaderChanges"}', value: 1}
-          - {labels: '{alertname="QuorateEtcdFull"}', value: 1}
+          - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
           - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}
           - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}
           - {labels: '{alertname="QuorateNodeResynced"}', value: 1}
-          - {labels: '{alertname="QuorateQuotaReached"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
           - {labels: '{alertname="QuorateStalls"}', value: 1}
+
+  - name: Consul fills its quota and is then cleaned up, etcd is nearly full, and ZooKeeper has room
+    interval: 1m
+    input_series:
+      - {series: 'quorate_quota_limit_bytes{cluster="shop", instance="db0", service="consul"}', values: "100x20"}
+      - {series: 'quorate_quota_limit_bytes{cluster="shop", instance="db0", service="etcd"}', values: "100x20"}
+      - {series: 'quorate_quota_limit_bytes{cluster="shop", instance="db0", service="zookeeper"}', values: "100x20"}
+      - {series: 'quorate_quota_used_bytes{cluster="shop", instance="db0", service="consul"}', values: "0x8 100x1 5x9"}
+      - {series: 'quorate_quota_used_bytes{cluster="shop", instance="db0", service="etcd"}', values: "99x20"}
+      - {series: 'quorate_quota_used_bytes{cluster="shop", instance="db0", service="zookeeper"}', values: "79x20"}
+    promql_expr_test:
+      - expr: count by (alertname, service, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateQuotaReached", service="consul", severity="critical"}', value: 1}
+          - {labels: '{alertname="QuorateQuotaNearlyReached", service="etcd", severity="warning"}', value: 1}
+      - expr: count by (alertname, service) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="QuorateQuotaNearlyReached", service="etcd"}', value: 1}
 
   - name: Shard 1 has no leader, shard 2 has no running replica, and shard 0 has an overdue transaction
     interval: 1m

@@ -95,6 +95,9 @@ class Driver(ABC):
     def revoke(self, credential: Credential) -> None:
         """Revoke a credential. This may take effect after the method has returned."""
 
+    def free_deleted_entries(self) -> None:  # noqa: B027 - most services free them at once
+        """Do what the service's `free_space_advice` requires after the deletions."""
+
     def dial(self, source: str = "127.0.0.1") -> socket.socket:
         """Open a TCP connection from a loopback address, and send nothing."""
         connection = socket.create_connection(self.node.config.listen[self.service], READY_TIMEOUT_S, (source, 0))

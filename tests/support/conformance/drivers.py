@@ -24,6 +24,7 @@ from quorate.net.http2.limits import Http2Limits
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import Op
+from quorate.services.registry import SERVICES
 from tests.support.conformance.driver import USERS, Client, Credential, Driver, Refused
 from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.e2e.raw_zookeeper_client import buffer, connect_body, create_body, frame, request_body
@@ -332,6 +333,11 @@ class EtcdDriver(Driver):
         del self._credentials[credential.user]
         EtcdClient(self.dial(), ROOT).call("Auth/UserDelete", pb.AuthUserDeleteRequest(name=credential.user))
 
+    def free_deleted_entries(self) -> None:
+        client = EtcdClient(self.dial(), ROOT)
+        header = pb.RangeResponse.FromString(client.call("KV/Range", pb.RangeRequest(key=b"key"))).header
+        client.call("KV/Compact", pb.CompactionRequest(revision=header.revision))
+
 
 # --- objects ---------------------------------------------------------------------------------
 
@@ -455,6 +461,12 @@ class ConsulDriver(Driver):
 DRIVERS: Mapping[str, type[Driver]] = {
     driver.service: driver for driver in (ZooKeeperDriver, EtcdDriver, ObjectsDriver, ConsulDriver)
 }
+
+
+def quota_settings(quota_bytes: int) -> dict[str, dict[str, int]]:
+    """Return the configuration sections that give every service this storage quota."""
+    keys = [spec.quota_setting.partition(".") for spec in SERVICES.values()]
+    return {section: {key: quota_bytes} for section, _, key in keys}
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from quorate.common.security.principal import Principal
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import ClusterChangeError, FrontendConfig, Member, Membership, MembershipChanges
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.service import create_service
@@ -97,7 +98,7 @@ class FrontendNode:
         self.store: EtcdStore = service.create_store()
         self.group = FakeGroup(cluster, node_id)
         self.cluster = FakeClusterAdmin(cluster, node_id)
-        config = dataclasses.replace(config, cluster=self.cluster)
+        config = dataclasses.replace(config, cluster=self.cluster, quota=StorageQuota(options.quota_bytes or 2 << 30))
         frontend = service.create_frontend(self.store, self.group, config)
         assert isinstance(frontend, EtcdFrontend)
         self.frontend = frontend

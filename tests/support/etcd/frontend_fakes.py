@@ -19,6 +19,7 @@ from quorate.net.wire.admin import GroupStatus
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import RejectReason
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.proposer import Proposal
@@ -109,15 +110,19 @@ class PipelineHarness(FakeGroupBase):
         self.submitted: list[tuple[Sequence[bytes], Sequence[Any]]] = []
         self.read_index_callbacks: list[Callable[[bool], None]] = []
         self.scheduled_flushes = 0
-        header, store = HeaderWriter(1, 2), EtcdStore(quota_bytes)
+        header, store = HeaderWriter(1, 2), EtcdStore()
+        self.quota = quota = StorageQuota(quota_bytes)
+        quota.measure = lambda: store.size_bytes
         self.store = store
         self.auth_store = store.auth_store
         callers = make_authenticator(store)
         self._callbacks: list[Callable[[], None]] = []
         self.memory = MemoryBudget()
         scheduler = Scheduler(lambda: 0.0, self._call_soon)
-        self.reads = ReadQueue(store, self, header, callers, TIMEOUT_MS, self._schedule, scheduler, self.memory)
-        self.writes = WriteQueue(self, header, callers, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete)
+        self.reads = ReadQueue(store, self, header, callers, TIMEOUT_MS, self._schedule, scheduler, self.memory, quota)
+        self.writes = WriteQueue(
+            self, header, callers, quota, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete
+        )
 
     def _call_soon(self, callback: Callable[[], None]) -> None:
         self._callbacks.append(callback)

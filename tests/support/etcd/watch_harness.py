@@ -14,6 +14,7 @@ from typing import Any
 from quorate.common.runtime.memory import WATCHES, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
@@ -134,6 +135,7 @@ class WatchHarness:
             EtcdConfig(**options),
             Scheduler(lambda: 0.0),
             memory,
+            StorageQuota(),
         )
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import AuditSink, FrontendConfig
+from quorate.services.common.quota import StorageQuota
 from quorate.services.settings import ClientLimits
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
@@ -50,7 +51,13 @@ class Cluster(FakeLog):
     """
 
     def __init__(
-        self, size: int = 1, *, audit: AuditSink | None = None, lease_margin_ms: int = 800, **limits: int
+        self,
+        size: int = 1,
+        *,
+        audit: AuditSink | None = None,
+        lease_margin_ms: int = 800,
+        quota_bytes: int = 2 << 30,
+        **limits: int,
     ) -> None:
         super().__init__(leader=1, tick_s=TICK_S, yields_between_steps=True)
         self.nodes: dict[int, Node] = {}
@@ -58,7 +65,15 @@ class Cluster(FakeLog):
             self.nodes[node_id] = Node(
                 self,
                 node_id,
-                FrontendConfig("127.0.0.1", 0, "127.0.0.1:9", ClientLimits(**limits), lease_margin_ms, audit=audit),
+                FrontendConfig(
+                    "127.0.0.1",
+                    0,
+                    "127.0.0.1:9",
+                    ClientLimits(**limits),
+                    lease_margin_ms,
+                    audit=audit,
+                    quota=StorageQuota(quota_bytes),
+                ),
             )
 
     async def __aenter__(self) -> Cluster:

@@ -21,11 +21,13 @@ from quorate.cli.common.admin_client import (
     resolve_wildcard,
 )
 from quorate.cli.common.credentials import Credentials
+from quorate.cli.common.tables import format_bytes
 from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
-from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus
+from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus
 from quorate.node.admin.health import MAX_LAG_ENTRIES
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
+from quorate.services.registry import SERVICES
 
 STATUS_TIMEOUT_S = 2.0
 
@@ -206,17 +208,37 @@ class ClusterView:
             if leadership is not None and not leadership.ready
         ]
         alarms = {
-            _explain_alarm(group.name, by_client=bool(group.frontend.get("raised_alarms")))
+            f"{group.name} is rejecting requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
             for status in self.statuses()
             for group in status.groups
-            if group.frontend.get("alarm")
+            if group.frontend.get("raised_alarms")
         }
+        quotas = [
+            f"{service} is rejecting writes that add data: {self.explain_quota(service, quota)}"
+            for service, quota in self.fullest_quotas().items()
+            if quota.is_reached
+        ]
         unserved = [
             f"node {status.node} cannot serve {service}: {problem}"
             for status in self.statuses()
             for service, problem in status.service_problems.items()
         ]
-        return disk_full + unserved + not_ready + sorted(alarms)
+        return disk_full + unserved + not_ready + sorted(alarms) + quotas
+
+    def fullest_quotas(self) -> dict[str, QuotaStatus]:
+        """Return the storage quota of each service on the node that has used the largest part of it."""
+        quotas = [item for status in self.statuses() for item in status.quotas.items()]
+        return dict(sorted(quotas, key=lambda item: (item[0], item[1].used_bytes / item[1].limit_bytes)))
+
+    def explain_quota(self, service: str, quota: QuotaStatus) -> str:
+        """Describe the usage of a storage quota, the nodes that set it if the others allow more, and the remedies."""
+        limits = {s.node: s.quotas[service].own_limit_bytes for s in self.statuses() if service in s.quotas}
+        nodes = [node for node, limit_bytes in limits.items() if limit_bytes == quota.limit_bytes]
+        source = format_nodes(nodes) if nodes else "a node that does not respond"
+        origin = "" if len(nodes) == len(limits) else f", which is that of {source}"
+        advice = f"; {SERVICES[service].quota_advice}" if service in SERVICES else ""
+        used, limit = format_bytes(quota.used_bytes), format_bytes(quota.limit_bytes)
+        return f"it uses {used} of its quota of {limit}{origin}{advice}"
 
     def partition_warnings(self) -> list[str]:
         """Return one message for each member that is cut off from a leader which the quorum follows."""
@@ -584,9 +606,3 @@ async def _query_endpoint(endpoint: Address, credentials: Credentials) -> tuple[
         except AdminRequestError as discovery_error:
             raise AdminRequestError(str(error)) from discovery_error
         return admin, (await fetch_status(admin, credentials, STATUS_TIMEOUT_S)).status
-
-
-def _explain_alarm(service: str, *, by_client: bool) -> str:
-    if by_client:
-        return f"{service} is rejecting requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
-    return f"{service} is rejecting writes that need more space: it is at or near its quota"

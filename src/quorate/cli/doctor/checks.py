@@ -26,6 +26,8 @@ from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
 from quorate.net.wire.admin import Diagnostics, NodeStatus
 from quorate.node.config.config import StorageConfig
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
+from quorate.node.host.memory_limit import needed_memory_bytes
+from quorate.services.registry import SERVICES
 
 EXPIRY_FAILURE_S = 14 * 86_400
 """The alert `QuorateCertificateExpiring` has the same threshold."""
@@ -33,7 +35,12 @@ FSYNC_WARNING_MS = 10
 FSYNC_FAILURE_MS = 100
 FREE_SPACE_WARNING_BYTES = 1 << 30
 MAX_CLOCK_SKEW_MS = 1_000
-MACHINE_DEPENDENT = ("storage", "limits.memory_bytes", "limits.max_connections")
+QUOTA_WARNING_RATIO = 0.8
+"""The alert `QuorateQuotaNearlyReached` has the same threshold."""
+MACHINE_DEPENDENT = (
+    *("storage", "limits.memory_bytes", "limits.max_connections"),
+    *(spec.quota_setting for spec in SERVICES.values()),
+)
 """Shared settings that differ for a good reason if the machines do. A difference is only a warning."""
 
 
@@ -79,6 +86,7 @@ def run_checks(survey: Survey, own_expiries_s: Mapping[str, Sequence[float]], no
         "certificates": partial(_check_certificates, own_expiries_s=own_expiries_s, now_s=now_s),
         "disk-latency": _check_disk_latency,
         "free-space": _check_free_space,
+        "memory": _check_memory,
         "clock-skew": _check_clock_skew,
     }
     results = []
@@ -270,6 +278,28 @@ def _check_free_space(survey: Survey) -> Iterator[Finding]:
                 )
     if all_free_bytes:
         yield Finding(Result.OK, f"every node has at least {format_bytes(min(all_free_bytes))} free")
+
+
+def _check_memory(survey: Survey) -> Iterator[Finding]:
+    """Check that the quotas have room, and fit into memory. One that is reached fails the members check."""
+    yield from _missing_statuses(survey)
+    view = survey.view
+    for service, quota in view.fullest_quotas().items():
+        if quota.used_bytes >= QUOTA_WARNING_RATIO * quota.limit_bytes:
+            state = "full" if quota.is_reached else "nearly full"
+            yield Finding(Result.WARN, f"{service} is {state}: {view.explain_quota(service, quota)}")
+    for status in view.statuses():
+        quotas_bytes = [quota.own_limit_bytes for quota in status.quotas.values()]
+        needed_bytes = needed_memory_bytes(quotas_bytes, status.client_memory_bytes)
+        if status.memory_limit_bytes is not None and needed_bytes > status.memory_limit_bytes:
+            settings = dict.fromkeys(spec.quota_setting for name, spec in SERVICES.items() if name in status.quotas)
+            yield Finding(
+                Result.WARN,
+                f"node {status.node} may need {format_bytes(needed_bytes)} when its quotas are full, but its memory "
+                f"limit is {format_bytes(status.memory_limit_bytes)}",
+                f"give it more memory, or lower {' or '.join([*settings, 'limits.memory_bytes'])}",
+            )
+    yield Finding(Result.OK, "the quotas have room, and fit into the memory of every node")
 
 
 def _check_clock_skew(survey: Survey) -> Iterator[Finding]:

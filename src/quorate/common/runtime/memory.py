@@ -17,6 +17,7 @@ from collections.abc import Hashable, Iterator
 from typing import Final, NamedTuple, Protocol
 
 DEFAULT_MEMORY_BYTES: Final = 2 << 30
+MIN_MEMORY_BYTES: Final = 256 << 20
 MIN_MEMORY_PER_REQUEST_BYTE: Final = 32
 """With this ratio, one connection's share of `BUFFERS` holds the largest request even if JSON doubles its size."""
 

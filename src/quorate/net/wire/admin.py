@@ -256,6 +256,21 @@ class CrlStatus(msgspec.Struct, frozen=True):
     """Why the node has refused the file's current content, if it has."""
 
 
+class QuotaStatus(msgspec.Struct, frozen=True):
+    """The storage quota of one service on one node."""
+
+    used_bytes: int
+    limit_bytes: int
+    """The quota that the node enforces, which is the smallest among the nodes that replicate the same data."""
+    own_limit_bytes: int
+    """The quota from the node's configuration or memory limit."""
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether the service rejects writes that add data."""
+        return self.used_bytes >= self.limit_bytes
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status document of one node, which is the response to `GET /status`.
 
@@ -293,6 +308,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     routers: tuple[RouterStatus, ...] = ()
     service_problems: Mapping[str, str] = {}
     """The reason for each enabled service that the node cannot serve."""
+    quotas: Mapping[str, QuotaStatus] = {}
+    """The storage quota of each service that runs on the node."""
+    memory_limit_bytes: int | None = None
+    """The memory limit of the node's cgroup or machine, if it is known."""
+    client_memory_bytes: int = 0
+    """The value of `limits.memory_bytes`, or the default that the node has derived."""
     wal_bytes: int = 0
     wal_segments: int = 0
     disk_full: bool = False

@@ -27,7 +27,7 @@ from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 from quorate.common.runtime.log_config import LogConfig
-from quorate.common.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
+from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import SettingsReader, keys_of, render_section, toml_value
@@ -44,7 +44,7 @@ from quorate.node.config.security import (
 from quorate.node.config.security import TlsConfig as TlsConfig
 from quorate.services.config import ServiceConfig
 from quorate.services.registry import CLIENT_LISTENERS, DEFAULT_SERVICES, SERVICES, listeners_of
-from quorate.services.settings import REDACTED, ClientLimits, int_setting, name_setting, path_setting
+from quorate.services.settings import REDACTED, ClientLimits, int_setting, memory_setting, name_setting, path_setting
 from quorate.storage.s3 import URL_PATTERN, is_url
 
 SettingValue: TypeAlias = str | int
@@ -124,10 +124,16 @@ class TimingConfig:
 class LimitsConfig(ClientLimits):
     """The `[limits]` section: resource limits at which a node applies backpressure or rejects requests."""
 
-    memory_bytes: int = int_setting(DEFAULT_MEMORY_BYTES, 256 << 20, 1 << 40)
+    quota_bytes: int | None = memory_setting(1 << 20)
+    """The storage quota, in bytes, which applies separately to ZooKeeper, objects and Consul. Once it is reached,
+    writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead. Defaults to a sixteenth of the
+    memory limit of the cgroup or machine, up to 2 GiB. If the nodes differ, the smallest quota applies.
+    """
+    memory_bytes: int | None = memory_setting(MIN_MEMORY_BYTES)
     """The memory that the node may hold for its clients, in bytes: buffered requests and responses, watches, and
     queued reads and writes. Each of these gets a fixed share. It does not cover the stored data, the log or snapshots.
-    It must be at least 32 times `max_request_bytes` and `etcd.max_request_bytes`.
+    It must be at least 32 times `max_request_bytes` and `etcd.max_request_bytes`. Defaults to a quarter of the
+    memory limit of the cgroup or machine, up to 2 GiB.
     """
     max_in_flight_bytes: int = int_setting(16 << 20, 64 << 10, 128 << 20)
     """The maximum number of bytes of log entries that a leader has sent to one peer without an acknowledgment. At the
@@ -771,7 +777,7 @@ class _NodeConfigReader(SettingsReader):
             )
 
     def _check_memory(self, limits: LimitsConfig, section: str, max_request_bytes: int) -> None:
-        if limits.memory_bytes < MIN_MEMORY_PER_REQUEST_BYTE * max_request_bytes:
+        if limits.memory_bytes is not None and limits.memory_bytes < MIN_MEMORY_PER_REQUEST_BYTE * max_request_bytes:
             self.report_invalid(
                 "limits.memory_bytes",
                 limits.memory_bytes,

@@ -47,5 +47,7 @@ class NodeEnvironment:
     apply_limits: ApplyLimits = ApplyLimits()
     owns_loop: bool = False
     """Whether the event loop runs nothing but this node. If so, the node installs its own exception handler."""
+    memory_limit_bytes: int | None = None
+    """The memory that the process may use, or None if the node does not have the process to itself."""
     connections: ConnectionBudget | None = None
     """The client connections that the open file limit allows, or None if the node does not manage that limit."""

@@ -10,6 +10,7 @@ from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import PeerAdmission, parse_endpoint
+from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, AppliedIndexes, BootstrapPeers, ChecksumRequest
@@ -27,6 +28,7 @@ class PeerTracker:
         groups: Mapping[int, ReplicatedGroup],
         awake_groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
+        quotas: QuotaTracker,
         on_stopping: Callable[[NodeId], None],
     ) -> None:
         """`on_stopping` is called with the ID of each peer that announces its shutdown."""
@@ -37,6 +39,7 @@ class PeerTracker:
         self._groups = groups
         self._awake_groups = awake_groups
         self._host = host
+        self._quotas = quotas
         self._applied_indexes: dict[NodeId, dict[int, int]] = {}
         """The last reported applied index of each connected peer, by group ID."""
         self.newest_membership_version = 0
@@ -103,9 +106,11 @@ class PeerTracker:
             self._on_stopping(peer)
 
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
-        """Process a peer's periodic report: its applied indexes, membership version, format and checksums."""
+        """Process a peer's periodic report: its applied indexes, membership version, format, checksums and quotas."""
         self._applied_indexes.setdefault(peer, {}).update(report.applied)
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
+        if report.quotas is not None:
+            self._quotas.on_report(peer, report.quotas)
         if report.format > self._host.format() and peer in (self._admission.other_members() or ()):
             self._host.request_format(min(report.format, self._admission.local_identity().formats[1]))
         for group_id in report.applied:
@@ -139,7 +144,7 @@ class PeerTracker:
             group.corruption_checker.on_peer_lost(peer)
 
     def tick(self, now_ms: int) -> None:
-        """Periodically send this node's applied indexes and checksums to all peers."""
+        """Periodically send this node's applied indexes, checksums and quotas to all peers."""
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._host.request_format(self._find_common_format())
@@ -149,9 +154,9 @@ class PeerTracker:
             }
             checksums = {group_id: checksum for group_id, checksum in latest_checksums.items() if checksum is not None}
             membership_version = self._admission.membership_version
-            message = AppliedIndexes(
-                _applied_indexes(self._awake_groups), requests, checksums, membership_version, self._host.format()
-            )
+            self._quotas.update(self._links.links, self.connected_nodes())
+            applied, quotas = _applied_indexes(self._awake_groups), self._quotas.report()
+            message = AppliedIndexes(applied, requests, checksums, membership_version, self._host.format(), quotas)
             for link in self._links.links.values():
                 link.enqueue((CLUSTER_GROUP, message))
             self._host.schedule()

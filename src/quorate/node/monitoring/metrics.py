@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import Leadership, NodeId, Role
-from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, RouterStatus
+from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus, RouterStatus
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -160,6 +160,15 @@ _GROUP_GAUGES: Final = MappingProxyType(
         ),
     }
 )
+_QUOTA_GAUGES: Final = MappingProxyType(
+    {
+        "used_bytes": ("quota_used_bytes", "Size of the service's data on this node, as counted against its quota."),
+        "limit_bytes": (
+            "quota_limit_bytes",
+            "Usage at which the service rejects writes that add data: the smallest quota among the replicas.",
+        ),
+    }
+)
 _BACKUP_GAUGES: Final = MappingProxyType(
     {
         "last_success_s": (
@@ -292,6 +301,7 @@ def _create_collector(
             document = status()
             yield from _node_metrics(document)
             yield from _backup_metrics(document.backup)
+            yield from _quota_metrics(document.quotas)
             # The series are labeled by service and shard, so of groups with the same name only the oldest is exported.
             oldest: dict[str, GroupStatus] = {}
             for group in document.groups:
@@ -356,6 +366,13 @@ def _backup_metrics(backup: BackupStatus | None) -> Iterator[Metric]:
     for key, family in _statistic_families(_BACKUP_GAUGES, counters, ()).items():
         if backup is not None:
             family.add_metric([], float(backup.problem is not None if key == "is_failing" else getattr(backup, key)))
+        yield family
+
+
+def _quota_metrics(quotas: Mapping[str, QuotaStatus]) -> Iterator[Metric]:
+    for key, family in _statistic_families(_QUOTA_GAUGES, {}, ["service"]).items():
+        for service, quota in quotas.items():
+            family.add_metric([service], getattr(quota, key))
         yield family
 
 

@@ -123,6 +123,13 @@ class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: int
 
 
+class QuotaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node's own storage quota for one service."""
+
+    limit_bytes: int
+    is_reached: bool
+
+
 class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes", gc=False):
     """A node's periodic report of its applied index in each group, used to measure lag and to detect corruption."""
 
@@ -136,6 +143,8 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes"
     """The version of the membership that the sender has applied."""
     format: int = OLDEST
     """The format that the sender writes. The other members adopt it."""
+    quotas: Mapping[str, QuotaReport] | None = None
+    """The quota of each service that the sender replicates. Only the periodic report has them."""
 
 
 class BootstrapPeers(Message, frozen=True, array_like=True, tag="BootstrapPeers", gc=False):

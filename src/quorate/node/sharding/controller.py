@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
@@ -61,6 +62,7 @@ class ControlledNode(Protocol):
     members: ClusterStore
     cluster_frontend: ClusterFrontend | None
     leader_transfer: LeaderTransfer
+    quotas: QuotaTracker
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
 
@@ -147,7 +149,7 @@ class PlacementController:
         problems = self._service_problems()
         report = self._reports[self._node_id] = ShardReport(
             {group.group_id: group.leadership.term for group in groups if group.is_ready_leader()},
-            is_full=any(group.frontend.stats().get("alarm") for group in groups),
+            is_full=bool(groups) and self._node.quotas.quota_of(groups[0].service_name).is_reached(),
             can_lead=now_ms >= self._abdicated_until_ms
             and not self._disks.is_local_full()
             and not any(group.service_name in problems for group in groups),

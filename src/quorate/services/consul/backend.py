@@ -125,6 +125,7 @@ class Backend:
         self.group: Final = group
         self.config: Final = config
         self.settings: Final = settings
+        config.quota.measure = lambda: store.size_bytes
         self.node_name: Final = settings.agent_name(group.node_id)
         """The name of this node's agent in the catalog."""
         self.components: list[Component] = []
@@ -204,9 +205,9 @@ class Backend:
 
     def check_quota(self) -> None:
         """Raise `ConsulError` if the store has no room for more data."""
-        quota_bytes = self.config.limits.quota_bytes
-        if self.store.size_bytes >= quota_bytes:
-            raise ConsulError(507, f"the storage quota of {quota_bytes} bytes is used up (limits.quota_bytes)")
+        if self.config.quota.is_reached():
+            limit_bytes = self.config.quota.limit_bytes
+            raise ConsulError(507, f"the storage quota of {limit_bytes} bytes is used up (limits.quota_bytes)")
 
     def check_quota_if_larger(self, key: str, value: bytes) -> None:
         """Check the quota only if `value` is larger than the key's current one, so that a lock can be released."""

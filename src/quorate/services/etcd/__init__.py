@@ -22,10 +22,10 @@ The server around it is local to each node:
 
 One put takes this path:
 
-1. The gRPC server passes the request through the interceptors to `rpc.kv.KvServer.put`. The handler checks the quota,
-   validates the request, and turns it into a command by prefixing an opcode.
-2. `pipeline.write_queue.WriteQueue` collects the commands of one event loop iteration, and submits them to the
-   consensus group as a batch. A follower's group forwards the batch to the leader.
+1. The gRPC server passes the request through the interceptors to `rpc.kv.KvServer.put`. The handler validates the
+   request, and turns it into a command by prefixing an opcode.
+2. `pipeline.write_queue.WriteQueue` checks the quota, collects the commands of one event loop iteration, and submits
+   them to the consensus group as a batch. A follower's group forwards the batch to the leader.
 3. Once a quorum has the batch in its log, every node calls `store.store.EtcdStore.apply`, which adds a version of the
 key
    to the `mvcc` keyspace at the next revision.

@@ -81,6 +81,7 @@ class EtcdFrontend:
         self._store = store
         self._config = config
         self._options = options
+        config.quota.measure = lambda: store.size_bytes
         self._flush_scheduled = False
         self._compactor = Worker(config.scheduler, Priority.BACKGROUND, self._compact)
         cluster_id, node_id = config.cluster_id, group.node_id
@@ -102,18 +103,20 @@ class EtcdFrontend:
             self._schedule_flush,
             config.scheduler,
             config.memory,
+            config.quota,
         )
         self._write_queue = WriteQueue(
             group,
             self._header,
             self._authenticator,
+            config.quota,
             options.max_request_bytes,
             timeout_ms,
             self._schedule_flush,
             self._complete_write,
         )
         self._watch_manager = WatchManager(
-            store, self._header, self._authenticator, options, config.scheduler, config.memory
+            store, self._header, self._authenticator, options, config.scheduler, config.memory, config.quota
         )
         self.lessor = Lessor(
             store,
@@ -127,7 +130,7 @@ class EtcdFrontend:
             config.scheduler,
         )
         self._auto_compactor = AutoCompactor(
-            store, group, self._write_queue, options.auto_compaction_retention_s * 1_000, options.max_request_bytes
+            store, group, self._write_queue, options.auto_compaction_retention_s * 1_000, config.quota
         )
         self._revision_times = RevisionTimes(store.revision)
         self._browser = EtcdBrowser(
@@ -137,12 +140,12 @@ class EtcdFrontend:
         members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
         self._maintenance = MaintenanceServer(
             *(store, group, config.cluster, members, self._write_queue, self._header),
-            options.max_request_bytes,
+            config.quota,
             config.scheduler,
         )
         methods = self._build_methods(ClusterServer(config.cluster, members, self._header))
         self._metrics = EtcdMetrics(
-            store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, options.quota_bytes
+            store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, config.quota
         )
         endpoints = HttpEndpoints(
             group, ETCD_VERSION, self._maintenance.active_alarms, self._probe_read, self._metrics.render
@@ -280,7 +283,6 @@ class EtcdFrontend:
             "in_flight": self._write_queue.pending_count() + self._read_queue.pending_count(),
             "watches": self._watch_manager.watcher_count(),
             "tracked_leases": self.lessor.expiry.tracked_count(),
-            "alarm": int(self._store.is_out_of_space(self._options.max_request_bytes) or bool(self._store.alarms)),
             "raised_alarms": len(self._store.alarms),
         }
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import TypeAlias
 
 from quorate.services.api import FrontendConfig, Group, Service
@@ -31,7 +30,7 @@ def create_service(options: EtcdConfig, context: ServiceContext | None = None) -
     def create_frontend(store: EtcdStore, group: Group, config: FrontendConfig) -> EtcdFrontend:
         return EtcdFrontend(store, group, config, options, make_token_provider(store, group))
 
-    return Service("etcd", partial(EtcdStore, options.quota_bytes), create_frontend)
+    return Service("etcd", EtcdStore, create_frontend)
 
 
 def create_store() -> EtcdStore:

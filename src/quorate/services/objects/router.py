@@ -120,6 +120,7 @@ class ObjectsRouter:
         self.task_manager: Final = TaskManager(self.locator, self.client, self.lister)
         self.eventual: Final = Coordinator(host, config, self._worker)
         self.local_state: Final = self.eventual.table
+        config.quota.measure = self._used_bytes
         self._register_handlers()
         self.listener: Final = create_listener(self, config)
 
@@ -361,12 +362,28 @@ class ObjectsRouter:
     def tick(self, now_ms: int) -> None:
         self.locator.tick(now_ms)
         self._forwarder.tick(now_ms)
-        quotas = [shard.quota for shard in self.shards.values()]
-        self.eventual.shards_bytes = sum([quota.used_bytes() for quota in quotas])
-        total_bytes = self.eventual.shards_bytes + self.local_state.used_bytes
-        for quota in quotas:
-            quota.other_shards_bytes = total_bytes - quota.used_bytes()
+        total_bytes = self._used_bytes()
+        full_peers = self.eventual.full_peers = self._full_peers()
+        self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes
+        for shard_id, shard in self.shards.items():
+            shard.quota.other_shards_bytes = total_bytes - shard.quota.used_bytes()
+            shard.quota.has_full_replica = any(peer in self._context.host.replicas(shard_id) for peer in full_peers)
         self.eventual.tick(now_ms)
+
+    def _full_peers(self) -> Collection[NodeId]:
+        """Return the peers that have reached their quota, except those whose shards are all on this node too.
+
+        This node's own usage covers the latter, and is more recent than their reports.
+        """
+        host = self._context.host
+        return [
+            peer
+            for peer in self._context.config.quota.full_peers
+            if any(peer in host.replicas(shard) for shard in self.locator.map.groups if shard not in self.shards)
+        ]
+
+    def _used_bytes(self) -> int:
+        return sum([shard.quota.used_bytes() for shard in self.shards.values()]) + self.local_state.used_bytes
 
     def export_local_state(self, excluded: Collection[NodeId], skipped: set[NodeId]) -> AsyncGenerator[bytes]:
         return self.eventual.anti_entropy.export(excluded, skipped)

@@ -84,7 +84,7 @@ class ShardFrontend:
         self.context: Final = context
         worker = context.worker
         self.speculative: Final = SpeculativeState(store)
-        self.quota: Final = Quota(store, context.config.limits.quota_bytes)
+        self.quota: Final = Quota(store, context.config.quota)
         self.call_queues: Final = CallQueues(store, group, worker, self.speculative, self.quota)
         self.read_gate: Final = ReadGate(shard_id, group, lambda: context.locator.map.version)
         self.read_only_calls: Final = ReadOnlyCalls(store, group, worker, self.read_gate)
@@ -340,7 +340,6 @@ class ShardFrontend:
             "cross_shard_transactions": self.resolver.committed_count,
             "recovered_transactions": self.resolver.recovered_count,
             "failed_tasks": self.task_scheduler.failed_count,
-            "alarm": int(self.quota.is_exhausted()),
             "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),
             **self.mover.stats(),

@@ -39,7 +39,6 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.reconfig.handler import ReconfigHandler
 from quorate.services.zookeeper.reconfig.publisher import ConfigPublisher
-from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.audit import multi_error
 from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
 from quorate.services.zookeeper.server.connection_registry import HANDSHAKE_TIMEOUT_MS, ConnectionRegistry
@@ -174,7 +173,6 @@ class ZooKeeperFrontend:
             "events": self.counters.events,
             "soft_quota_violations": self.store.tree.quotas.soft_violations,
             "hard_quota_violations": self.store.tree.quotas.hard_violations,
-            "alarm": int(storage_quota.is_exceeded(self.store.tree, self.config.limits.quota_bytes)),
         }
 
     def data_browser(self) -> ZnodeBrowser:

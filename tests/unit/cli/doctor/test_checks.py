@@ -28,6 +28,11 @@ def set_clock(cluster: FakeCluster, low_ms: float, high_ms: float) -> None:
     cluster.reports[2] = replace(cluster.reports[2], clock_offset_ms=(low_ms, high_ms))
 
 
+def set_quota(cluster: FakeCluster, used_mib: int, limit_mib: int) -> None:
+    quota = {"used_bytes": used_mib << 20, "limit_bytes": limit_mib << 20, "own_limit_bytes": limit_mib << 20}
+    cluster.statuses[2].update(quotas={"consul": quota}, memory_limit_bytes=1 << 30, client_memory_bytes=256 << 20)
+
+
 def configure(cluster: FakeCluster, **settings: object) -> None:
     cluster.statuses[2]["settings"].update(settings)
 
@@ -40,7 +45,8 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("members", Result.FAIL, lambda c: c.statuses[2]["members"][0].update(connected=False)),
         ("members", Result.FAIL, lambda c: c.set_member(2, resyncing=True)),
         ("members", Result.WARN, lambda c: c.statuses[0]["membership"].update(pending_groups={"1": 0})),
-        ("configuration", Result.FAIL, lambda c: configure(c, etcd={"quota_bytes": 1 << 20})),
+        ("configuration", Result.FAIL, lambda c: configure(c, etcd={"max_txn_ops": 1})),
+        ("configuration", Result.WARN, lambda c: configure(c, etcd={"quota_bytes": 1 << 20})),
         ("configuration", Result.FAIL, lambda c: configure(c, secret_file="/etc/secret")),
         ("configuration", Result.WARN, lambda c: configure(c, limits={"memory_bytes": 1 << 33})),
         ("configuration", Result.UNKNOWN, lambda c: configure(c, timing={"from_the_future": 1})),
@@ -55,6 +61,8 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("disk-latency", Result.FAIL, lambda c: c.set_diagnostics(2, fsync_ms=200)),
         ("free-space", Result.WARN, lambda c: c.set_diagnostics(2, free_bytes=500 << 20)),
         ("free-space", Result.FAIL, lambda c: c.group(2).update(snapshot_bytes=1 << 40)),
+        ("memory", Result.WARN, lambda c: set_quota(c, used_mib=80, limit_mib=100)),
+        ("memory", Result.WARN, lambda c: set_quota(c, used_mib=0, limit_mib=257)),
         ("clock-skew", Result.FAIL, lambda c: set_clock(c, -1_200, -1_100)),
         ("clock-skew", Result.UNKNOWN, lambda c: set_clock(c, 0, 3_000)),
     ],
@@ -105,6 +113,14 @@ def test_every_setting_is_either_shared_or_per_node() -> None:
 def test_nothing_passes_if_no_node_responds() -> None:
     result = CliRunner().invoke(main, ["doctor", "--endpoint", "127.0.0.1:1", "--json"])
     assert result.exit_code == 1
-    assert [check["result"] for check in json.loads(result.output)["checks"]] == ["fail", *["unknown"] * 6]
+    assert [check["result"] for check in json.loads(result.output)["checks"]] == ["fail", *["unknown"] * 7]
     result = CliRunner().invoke(main, ["doctor", "--endpoint", "127.0.0.1:1", "--can-stop", "0", "--json"])
     assert (result.exit_code, json.loads(result.output)["can_stop"]) == (1, False)
+
+
+def test_quota_fails_the_members_check_only_once_it_is_reached() -> None:
+    cluster = FakeCluster()
+    set_quota(cluster, used_mib=200, limit_mib=256)
+    assert problems(cluster) == {}
+    set_quota(cluster, used_mib=256, limit_mib=256)
+    assert problems(cluster) == {"members": Result.FAIL, "memory": Result.WARN}

@@ -278,22 +278,23 @@ def test_full_disk_is_reported() -> None:
 def test_unready_leader_and_exceeded_quota_are_failures() -> None:
     def status(node: int, admins: list[str]) -> Any:
         body = with_etcd(make_node_status(node, admins), leader=2)
-        zookeeper, etcd, _ = body["groups"]
-        zookeeper["ready"] = False
-        etcd["frontend"] = {"alarm": 1}
+        body["groups"][0]["ready"] = False
+        body["quotas"] = {"etcd": {"used_bytes": 700, "limit_bytes": 600, "own_limit_bytes": 600 + node}}
         return body
 
     with fake_cluster(status) as admins:
         result = run_status(admins[0])
     assert result.exit_code == 1
     assert "node 0 is the leader of zookeeper but is not ready for requests yet\n" in result.output
-    assert result.output.count("etcd is rejecting writes that need more space: it is at or near its quota\n") == 1
+    [message] = [line for line in result.output.splitlines() if "etcd is rejecting writes that add data" in line]
+    assert "it uses 700 B of its quota of 600 B, which is that of node 0; delete keys and then compact" in message
+    assert "raise etcd.quota_bytes" in message
 
 
 def test_an_alarm_that_a_client_raised_is_not_blamed_on_the_quota() -> None:
     def status(node: int, admins: list[str]) -> Any:
         body = with_etcd(make_node_status(node, admins), leader=2)
-        body["groups"][1]["frontend"] = {"alarm": 1, "raised_alarms": 1}
+        body["groups"][1]["frontend"] = {"raised_alarms": 1}
         return body
 
     with fake_cluster(status) as admins:

@@ -67,7 +67,7 @@ def test_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     assert config.listen["etcd"] == Address("127.0.0.1", 2379)
     assert config.listen.admin == Address("127.0.0.1", 4181)
     assert config.services == ("zookeeper", "etcd")
-    assert config.service_configs["etcd"] == EtcdConfig(2 << 30, 3 << 19, 128, 600_000)
+    assert config.service_configs["etcd"] == EtcdConfig(None, 3 << 19, 128, 600_000)
     assert config.tls is None
     assert (config.timing, config.limits, config.storage) == (TimingConfig(), LimitsConfig(), StorageConfig())
     assert config.limits.max_request_bytes == 1 << 20
@@ -272,7 +272,7 @@ def configs(draw: st.DrawFn) -> NodeConfig:
     def section(config_type: type[Any], *names: str) -> dict[str, int]:
         defaults = config_type()
         highest: dict[str, int] = {s.name: s.metadata["high"] for s in fields(config_type) if s.name in names}
-        return {name: draw(st.integers(getattr(defaults, name), highest[name])) for name in names}
+        return {name: draw(st.integers(getattr(defaults, name) or 1 << 20, highest[name])) for name in names}
 
     return make_config(
         {

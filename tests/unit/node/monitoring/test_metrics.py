@@ -235,7 +235,9 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
     router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
-    page = MetricsPage(status(groups=[busy_group, shard], routers=[router]), NodeMetrics(["objects/0"]), process=True)
+    quotas = {"objects": {"used_bytes": 1, "limit_bytes": 2, "own_limit_bytes": 3}}
+    document = status(groups=[busy_group, shard], routers=[router], quotas=quotas)
+    page = MetricsPage(document, NodeMetrics(["objects/0"]), process=True)
     for family in page.families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
         name = f"{family.name}_total" if family.type == "counter" else family.name

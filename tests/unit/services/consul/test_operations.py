@@ -83,11 +83,10 @@ def test_parts_of_an_interrupted_restore_are_discarded(monkeypatch: pytest.Monke
     cluster.wait_until(lambda: not cluster.store(0).count(restore.STAGING), 10)
 
 
-def test_full_store_refuses_only_writes_that_add_data(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_store_refuses_only_writes_that_add_data() -> None:
     cluster = one_node()
     backend, large = cluster.frontend(0).backend, b"x" * 100_000
-    limits = dataclasses.replace(backend.config.limits, quota_bytes=len(large))
-    monkeypatch.setattr(backend, "config", dataclasses.replace(backend.config, limits=limits))
+    backend.config.quota.own_limit_bytes = backend.config.quota.limit_bytes = len(large)
     session = cluster.put("/v1/session/create").json["ID"]
     assert cluster.put(f"/v1/kv/lock?acquire={session}", b"holder").json and cluster.put("/v1/kv/large", large).json
     operation = {"Key": "lock", "Session": session, "Value": base64.b64encode(large).decode()}

@@ -16,6 +16,7 @@ from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.gateway.json_encode import MessageWindow, to_json_chunks
 from quorate.services.etcd.gateway.routes import make_routes
@@ -210,7 +211,7 @@ def test_unread_watch_response_holds_references_and_is_aborted_after_compactions
         bench.apply(watch_harness.delete(**ALL_KEYS))
         bench.run_iterations(20)
         assert [(message.size_bytes > 3_000_000, message.held_bytes < 1_000) for message in messages] == [(True, True)]
-        bench.store.released_bytes += bench.store.quota_bytes + 1
+        bench.store.released_bytes += StorageQuota().limit_bytes + 1
         bench.manager.tick(1)
         with pytest.raises(GrpcError, match="timed out"):
             messages[0].read_chunk()

@@ -122,7 +122,7 @@ async def restore_snapshot(request: Request) -> Response:
 async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
     """Replicate and verify the archive's records. Return the snapshot's index, and whether this cluster signed it."""
     limits, run = request.backend.config.limits, request.backend.config.scheduler.run
-    reader = ArchiveReader(request.http.body, min(MAX_STATE_BYTES, limits.quota_bytes))
+    reader = ArchiveReader(request.http.body, min(MAX_STATE_BYTES, request.backend.config.quota.limit_bytes))
     part_bytes = min(MAX_PART_BYTES, limits.max_request_bytes // 2)
     try:
         index = await run(reader.open(), Priority.BULK)

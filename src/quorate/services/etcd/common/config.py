@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from quorate.services.config import ServiceConfig
-from quorate.services.settings import int_setting, internal
+from quorate.services.settings import int_setting, internal, memory_setting
 
 GRPC_OVERHEAD_BYTES: Final = 512 << 10
 """gRPC accepts messages this much larger than the largest command. Sizes in between fail with "request is too large".
@@ -24,12 +24,13 @@ cluster through the etcd port.
 class EtcdConfig(ServiceConfig):
     """The `[etcd]` section: settings of the etcd service. Use the same values on every node.
 
-    The defaults match etcd's, except that automatic compaction is enabled.
+    The defaults match etcd's, except that automatic compaction is enabled and the quota follows the memory limit.
     """
 
-    quota_bytes: int = int_setting(2 << 30, 1 << 20, 1 << 40)
+    quota_bytes: int | None = memory_setting(1 << 20)
     """The storage quota for keys, values and their history, in bytes. Once it is reached, writes are rejected until
-    space is freed (etcd's `--quota-backend-bytes`).
+    space is freed (etcd's `--quota-backend-bytes`). Defaults to a sixteenth of the memory limit of the cgroup or
+    machine, up to 2 GiB. If the nodes differ, the smallest quota applies.
     """
     max_request_bytes: int = int_setting(3 << 19, 1 << 10, 64 << 20)
     """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""

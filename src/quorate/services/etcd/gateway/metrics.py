@@ -14,6 +14,7 @@ from quorate.consensus.api.replica import Role
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
 from quorate.services.api import Group, NodeMetricsView
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.write_queue import WriteQueue
 from quorate.services.etcd.store.store import EtcdStore
@@ -36,7 +37,7 @@ class EtcdMetrics:
         header: HeaderWriter,
         node_metrics: NodeMetricsView | None,
         version: str,
-        quota_bytes: int,
+        quota: StorageQuota,
     ) -> None:
         self._store = store
         self._group = group
@@ -44,7 +45,7 @@ class EtcdMetrics:
         self._header = header
         self._node_metrics = node_metrics
         self._version = version
-        self._quota_bytes = quota_bytes
+        self._quota = quota
         self.server: GrpcServer
         """Assigned after construction, because the server serves these metrics and so is created later."""
         self._registry: CollectorRegistry | None = None
@@ -79,7 +80,7 @@ class EtcdMetrics:
             "server_is_leader": ("Whether this member is the leader.", leadership.role is Role.LEADER),
             "server_is_learner": ("Whether this member is a learner.", self._group.node_id in status.learners),
             "server_proposals_pending": ("Number of writes waiting for a response.", self._write_queue.pending_count()),
-            "server_quota_backend_bytes": ("Storage quota in bytes.", self._quota_bytes),
+            "server_quota_backend_bytes": ("Storage quota in bytes.", self._quota.limit_bytes),
             "mvcc_db_total_size_in_bytes": (
                 "Size of the data in bytes, as counted against the quota.",
                 store.size_bytes,

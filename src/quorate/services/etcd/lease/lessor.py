@@ -28,7 +28,6 @@ from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.lease import ttl_messages
 from quorate.services.etcd.lease.keepalive import KeepAliveManager, KeepAliveStream
 from quorate.services.etcd.lease.time_to_live import TimeToLiveHandler
-from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.decode import decode
 from quorate.services.etcd.pipeline.proposer import Proposal, Proposer
@@ -102,9 +101,6 @@ class Lessor:
         """Handle LeaseGrant. If the request has no lease ID, choose a random one before proposing it."""
         request = decode(pb.LeaseGrantRequest, call, message)
         if request is None:
-            return
-        if self._store.exceeds_quota(LEASE_OVERHEAD_BYTES):
-            call.fail(*EtcdError.NO_SPACE.value)
             return
         lease_id = request.ID
         while lease_id == 0 or (request.ID == 0 and lease_id in self._store.leases):

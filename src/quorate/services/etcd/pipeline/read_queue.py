@@ -30,6 +30,7 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.api import Group
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.response_parts import MAX_EAGER_BYTES
@@ -83,6 +84,7 @@ class ReadQueue:
         schedule_flush: Callable[[], None],
         scheduler: Scheduler,
         memory: MemoryBudget,
+        quota: StorageQuota,
     ) -> None:
         self._store = store
         self._group = group
@@ -107,7 +109,7 @@ class ReadQueue:
         """For each read in `_large_reads`, the original entry and the auth store's change count at its permission
         check.
         """
-        self._unsent = UnsentResponses(store)
+        self._unsent = UnsentResponses(store, quota)
         self._scheduler = scheduler
         self._ready_worker = Worker(scheduler, Priority.FOREGROUND, self._serve_ready)
         self._budget = memory.for_use(READS)

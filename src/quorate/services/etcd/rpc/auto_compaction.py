@@ -14,6 +14,7 @@ from typing import Final
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import Group
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.pipeline.proposer import Proposal, Proposer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import ROOT
@@ -22,6 +23,8 @@ from quorate.services.etcd.store.store import EtcdStore
 
 SAMPLES_PER_RETENTION: Final = 10
 """Sampling this often keeps history at most a tenth longer than the retention period."""
+SHORT_RETENTION_RATIO: Final = 0.9
+"""History is given up before it would make the store reject writes."""
 
 
 class AutoCompactor(Proposal):
@@ -31,7 +34,7 @@ class AutoCompactor(Proposal):
     """
 
     def __init__(
-        self, store: EtcdStore, group: Group, proposer: Proposer, retention_ms: int, reserve_bytes: int
+        self, store: EtcdStore, group: Group, proposer: Proposer, retention_ms: int, quota: StorageQuota
     ) -> None:
         """Create a compactor.
 
@@ -40,13 +43,13 @@ class AutoCompactor(Proposal):
             group: Tells whether this node is the leader.
             proposer: Replicates the compactions.
             retention_ms: How long history is kept. 0 keeps it forever.
-            reserve_bytes: If less than this is left of the quota, the retention drops to a tenth.
+            quota: While `SHORT_RETENTION_RATIO` of it is used, the retention drops to a tenth.
         """
         self._store = store
         self._group = group
         self._proposer = proposer
         self._retention_ms = retention_ms
-        self._reserve_bytes = reserve_bytes
+        self._quota = quota
         self._samples: deque[tuple[int, int]] = deque()
         """Samples of (time in ms, revision), oldest first."""
         self._is_in_flight = False
@@ -59,7 +62,8 @@ class AutoCompactor(Proposal):
         if not samples or now_ms - samples[-1][0] >= interval_ms:
             samples.append((now_ms, self._store.revision))
         sampled_ms, revision = samples[0]
-        retention_ms = interval_ms if self._store.is_out_of_space(self._reserve_bytes) else self._retention_ms
+        is_nearly_full = self._store.size_bytes >= SHORT_RETENTION_RATIO * self._quota.limit_bytes
+        retention_ms = interval_ms if is_nearly_full else self._retention_ms
         if now_ms - sampled_ms >= retention_ms and not self._is_in_flight:
             samples.popleft()
             self._compact(revision)

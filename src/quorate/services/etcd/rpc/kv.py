@@ -14,14 +14,13 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     TxnRequest,
 )
 from quorate.net.wire.etcd.fast_encode import read_two_fields
-from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES
 from quorate.services.etcd.pipeline import validation
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import EtcdStore
-from quorate.services.etcd.store.txn import is_read_only, max_put_bytes, put_bytes
+from quorate.services.etcd.store.txn import is_read_only
 
 _KEY_FIELD_TAG = 0x0A
 
@@ -49,9 +48,6 @@ class KvServer:
         }
 
     def put(self, call: Call, message: bytes) -> None:
-        if self._store.exceeds_quota(VERSION_OVERHEAD_BYTES + len(message)):
-            call.fail(*EtcdError.NO_SPACE.value)
-            return
         key_and_value = read_two_fields(message, 0)
         if key_and_value is not None and key_and_value[0]:
             # Fast path: a request with only a key and a value needs no validation.
@@ -89,12 +85,6 @@ class KvServer:
         request = decode(TxnRequest, call, message)
         if request is None or not _accept_or_fail(call, validation.check_txn(request, self._max_txn_ops)):
             return
-        if self._store.exceeds_quota(max_put_bytes(len(message))):
-            # The cheap upper bound exceeds the quota, so compute the exact size of the puts.
-            cost_bytes = put_bytes(request)
-            if cost_bytes and self._store.exceeds_quota(cost_bytes):
-                call.fail(*EtcdError.NO_SPACE.value)
-                return
         if not is_read_only(request) or self._store.is_halted:
             self._proposer.propose(commands.TXN + message, call, self._store.estimate_cost(request))
         else:

@@ -20,6 +20,7 @@ from quorate.net.grpc.api import Call, StreamHandler
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Group
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import build_buckets, hash_all, hash_kv
 from quorate.services.etcd.common.response_header import HeaderWriter
@@ -66,7 +67,7 @@ class MaintenanceServer:
         members: MemberDirectory,
         proposer: Proposer,
         header: HeaderWriter,
-        max_request_bytes: int,
+        quota: StorageQuota,
         scheduler: Scheduler,
     ) -> None:
         self._store = store
@@ -75,7 +76,7 @@ class MaintenanceServer:
         self._members = members
         self._proposer = proposer
         self._header = header
-        self._max_request_bytes = max_request_bytes
+        self._quota = quota
         self._scheduler = scheduler
         self._export_count = 0
         """Number of exports in progress."""
@@ -121,7 +122,7 @@ class MaintenanceServer:
             isLearner=self._group.node_id in group_status.learners,
             errors=errors,
             storageVersion=STORAGE_VERSION,
-            dbSizeQuota=self._store.quota_bytes,
+            dbSizeQuota=self._quota.limit_bytes,
             downgradeInfo=pb.DowngradeInfo(enabled=False),
         )
         call.reply(response.SerializeToString())
@@ -146,7 +147,7 @@ class MaintenanceServer:
     def active_alarms(self) -> list[pb.AlarmMember]:
         """Return the stored alarms, plus the automatic ones for a full quota and for diverged replicas."""
         active = set(self._store.alarms)
-        if self._store.is_out_of_space(self._max_request_bytes):
+        if self._quota.is_reached():
             active.add((self._header.member_id, pb.NOSPACE))
         active |= {(self._members.member_id(node), pb.CORRUPT) for node in self._group.describe().divergent_voters}
         return [

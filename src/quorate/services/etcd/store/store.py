@@ -31,7 +31,7 @@ from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, read_t
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, encode_key_value
+from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import (
     MAX_TTL_S,
@@ -67,8 +67,8 @@ from quorate.services.etcd.store.txn import (
     estimate_cost,
     estimate_deleted_keys,
     find_error,
+    has_puts,
     is_read_only,
-    put_bytes,
     sorted_lease_keys,
 )
 
@@ -118,10 +118,8 @@ class EtcdStore:
 
     format: Final = FORMAT_VERSION
 
-    def __init__(self, quota_bytes: int = 2 << 30) -> None:
-        """Create an empty store. `quota_bytes` is a local setting for the frontends, and does not affect `apply`."""
+    def __init__(self) -> None:
         self.cluster_format = format_version.OLDEST
-        self.quota_bytes: Final = quota_bytes
         self.revision = 1
         """The revision of the last change. An empty store has revision 1."""
         self.compacted_revision = -1
@@ -390,21 +388,9 @@ class EtcdStore:
         """The number of versions in the history."""
         return self._keyspace.history.count
 
-    def exceeds_quota(self, added_bytes: int) -> bool:
-        """Return whether adding `added_bytes` would reach the quota.
-
-        Frontends check this before they propose a write. `apply` cannot check it, because the quota may differ between
-        nodes and may have changed when the log is replayed.
-        """
-        return self._keyspace.sizes.total_bytes + added_bytes >= self.quota_bytes
-
     def estimate_cost(self, request: pb.TxnRequest) -> Cost | None:
         """Estimate the cost of applying a transaction now (see `txn.estimate_cost`)."""
         return estimate_cost(self._keyspace, request)
-
-    def is_out_of_space(self, max_request_bytes: int) -> bool:
-        """Return whether to report etcd's NOSPACE alarm, because the largest allowed put would reach the quota."""
-        return self.size_bytes + max_request_bytes + VERSION_OVERHEAD_BYTES >= self.quota_bytes
 
     def get(self, key: bytes) -> Result:
         """Read one key at the current revision with no options. This is the fast path for the most common read."""
@@ -648,7 +634,7 @@ class EtcdStore:
     def _txn(self, raw_command: bytes) -> Result | Steps[Result]:
         request = pb.TxnRequest.FromString(raw_command[1:])
         self._apply_cost += len(raw_command) // TXN_BYTES_PER_COST_UNIT
-        if not self._accepts_puts and put_bytes(request):
+        if not self._accepts_puts and has_puts(request):
             return self._reject(EtcdError.NO_SPACE)
         return self._transact(request)
 

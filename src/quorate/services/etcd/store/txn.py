@@ -23,7 +23,7 @@ from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.net.wire.etcd.fast_encode import integer_field
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.mvcc.range import parse_range_end
@@ -52,8 +52,6 @@ MIN_SCAN_OPERATIONS: Final = 250
 """A transaction that exceeds the first limit counts as at least this many operations. Its estimate may be far too low,
 because earlier commands can fill a range before the compare is applied.
 """
-_MIN_PUT_BYTES: Final = 4
-"""The encoded size of the smallest put operation in a transaction, which has an empty key."""
 LAZY_DELETE_SPEEDUP: Final = 5
 """Deleting this many keys lazily takes as long as deleting one key with an immediate index update."""
 SCANNED_KEYS_PER_SORTED_KEY: Final = 8
@@ -109,26 +107,13 @@ def is_read_only(request: pb.TxnRequest) -> bool:
     )
 
 
-def max_put_bytes(size_bytes: int) -> int:
-    """Return an upper bound on `put_bytes` for a transaction whose encoding has `size_bytes` bytes."""
-    return size_bytes + size_bytes // _MIN_PUT_BYTES * VERSION_OVERHEAD_BYTES
-
-
-def put_bytes(request: pb.TxnRequest) -> int:
-    """Return the bytes that the transaction's puts may count against the quota, for the larger branch."""
-    return max(map(_branch_bytes, (request.success, request.failure)))
-
-
-def _branch_bytes(operations: Iterable[pb.RequestOp]) -> int:
-    total = 0
-    for operation in operations:
-        kind = operation.WhichOneof("request")
-        if kind == "request_put":
-            put = operation.request_put
-            total += VERSION_OVERHEAD_BYTES + len(put.key) + len(put.value)
-        elif kind == "request_txn":
-            total += put_bytes(operation.request_txn)
-    return total
+def has_puts(request: pb.TxnRequest) -> bool:
+    """Return whether either branch contains a put, at any depth."""
+    return any(
+        operation.HasField("request_put") or (operation.HasField("request_txn") and has_puts(operation.request_txn))
+        for branch in (request.success, request.failure)
+        for operation in branch
+    )
 
 
 def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost | None:

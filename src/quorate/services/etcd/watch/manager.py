@@ -44,6 +44,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.config import GRPC_OVERHEAD_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
@@ -78,6 +79,7 @@ class WatchManager:
         options: EtcdConfig,
         scheduler: Scheduler,
         memory: MemoryBudget,
+        quota: StorageQuota,
     ) -> None:
         self._scheduler = scheduler
         self._store = store
@@ -90,7 +92,7 @@ class WatchManager:
         self._step_budget = options.watch_step
         self._step_delay_s = options.watch_step_delay_ms / 1000
         self._response_bytes = options.watch_response_bytes
-        self._unsent = UnsentResponses(store)
+        self._unsent = UnsentResponses(store, quota)
         fragment_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
         self._sender = WatchSender(fragment_bytes, options.watch_round_bytes, self._unsent, self._block)
         self._bulk_fanout = BulkFanout(store, header, self._sender, options, self._block, self._cancel_oversized)

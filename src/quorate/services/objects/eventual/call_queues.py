@@ -91,7 +91,7 @@ class CallQueues:
         writer: Writer,
         monitor: ReplicationMonitor,
         worker: WorkerClient,
-        is_over_quota: Callable[[], bool],
+        is_over_quota: Callable[[ReplicatedRange], bool],
     ) -> None:
         self._host: Final = host
         self._table: Final = table
@@ -232,14 +232,14 @@ class CallQueues:
         if self._host.local_log.is_full():
             return not_executed("this node's disk is full or too slow")
         update = self._writer.prepare(queue.key, slots, changes)
-        problem = None if may_grow else self._check_size(update.objects[0])
+        problem = None if may_grow else self._check_size(update.objects[0], slots)
         if problem is None:
             self._writer.commit(slots, update)
         return problem
 
-    def _check_size(self, delta: ObjectDelta) -> Problem | None:
+    def _check_size(self, delta: ObjectDelta, slots: ReplicatedRange) -> Problem | None:
         """Refuse to grow an object beyond a limit. Merges are not checked, so the object may already exceed it."""
-        old_bytes, is_over_quota = len(self._table.get(delta.key)), self._is_over_quota()
+        old_bytes, is_over_quota = len(self._table.get(delta.key)), self._is_over_quota(slots)
         if not is_over_quota and old_bytes + len(delta.state) + 8 <= MAX_STATE_BYTES:
             return None
         new_bytes = len(self._table.joined_state(delta))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -67,9 +67,11 @@ class Coordinator:
     def __init__(self, host: RouterHost, config: FrontendConfig, worker: WorkerClient) -> None:
         self._host: Final = host
         self._worker: Final = worker
-        self._quota_bytes: Final = config.limits.quota_bytes
+        self._quota: Final = config.quota
         self.shards_bytes = 0
         """The bytes that the node's strongly consistent objects use. The router updates it on every tick."""
+        self.full_peers: Collection[NodeId] = ()
+        """The peers whose shards must not grow. The router updates it on every tick."""
         table = self.table = ObjectTable()
         placement = self._placement = Placement(host)
         peers = self.peers = PeerChannel(host, self._on_message)
@@ -98,8 +100,10 @@ class Coordinator:
         self._queues.close()
         self.peers.close()
 
-    def _is_over_quota(self) -> bool:
-        return self.table.used_bytes + self.shards_bytes >= self._quota_bytes
+    def _is_over_quota(self, slots: ReplicatedRange) -> bool:
+        if any(peer in slots.peers for peer in self.full_peers):
+            return True
+        return self.table.used_bytes + self.shards_bytes >= self._quota.limit_bytes
 
     # --- client operations -------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.services.common.quota import StorageQuota
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.store import ObjectsStore
@@ -30,22 +31,24 @@ def opaque_key_bytes(store: ObjectsStore) -> int:
 class Quota:
     """Rejects commits that would grow the objects store beyond its storage quota, before they are proposed."""
 
-    def __init__(self, store: ObjectsStore, quota_bytes: int) -> None:
+    def __init__(self, store: ObjectsStore, quota: StorageQuota) -> None:
         self._store: Final = store
-        self._quota_bytes: Final = quota_bytes
+        self._quota: Final = quota
         self.other_shards_bytes = 0
         """The bytes of the node's other shards and eventual objects. The router updates it on every tick."""
+        self.has_full_replica = False
+        """Whether another node that holds the shard has reached its quota. The router updates it on every tick."""
 
     def used_bytes(self) -> int:
         store = self._store
         return _table_bytes(store.objects) + _table_bytes(store.tasks.rows) + store.prepared.table.size_bytes
 
     def is_exhausted(self) -> bool:
-        return self.used_bytes() + self.other_shards_bytes >= self._quota_bytes
+        return self.has_full_replica or self.used_bytes() + self.other_shards_bytes >= self._quota.limit_bytes
 
     def has_room_for(self, size_bytes: int) -> bool:
         """Return whether the shard may adopt rows. Other shards do not count, because one may be the rows' source."""
-        return not size_bytes or self.used_bytes() + size_bytes <= self._quota_bytes
+        return not size_bytes or self.used_bytes() + size_bytes <= self._quota.limit_bytes
 
     def rejects(self, commit: Commit) -> bool:
         """Return whether the quota is exhausted and the commit would add more bytes than it frees."""

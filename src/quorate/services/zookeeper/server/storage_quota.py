@@ -19,9 +19,9 @@ ZNODE_OVERHEAD_BYTES: Final = 300
 """Approximate memory that a znode uses in addition to its path, data and ACL."""
 
 
-def is_exceeded(tree: ZnodeTree, quota_bytes: int) -> bool:
-    """Return whether the estimated memory use of the tree has reached `quota_bytes`."""
-    return tree.data_bytes + tree.acl_bytes + ZNODE_OVERHEAD_BYTES * tree.node_count >= quota_bytes
+def used_bytes(tree: ZnodeTree) -> int:
+    """Return the estimated memory use of the tree."""
+    return tree.data_bytes + tree.acl_bytes + ZNODE_OVERHEAD_BYTES * tree.node_count
 
 
 def reject_if_growing(command: bytes, write: PendingWrite) -> bool:

@@ -46,6 +46,8 @@ class WriteBatcher:
 
     def __init__(self, context: ServerContext[Connection]) -> None:
         self._context = context
+        self._quota = context.config.quota
+        self._quota.measure = lambda: storage_quota.used_bytes(context.store.tree)
         self._flows = Flows(_flow_of, self._recheck)
         self._failed: dict[Connection, None] = {}
         """Connections that lost a write, and whose later writes must be dropped before the next submission."""
@@ -57,7 +59,7 @@ class WriteBatcher:
         if not commands:
             return
         context.commands, context.waiters, context.has_multi = [], [], False
-        if self._failed or self._exceeds_quota():
+        if self._failed or self._quota.is_reached():
             accepted = [pair for pair in zip(commands, waiters, strict=True) if self._accept(*pair)]
             self._failed.clear()
             if not accepted:
@@ -84,19 +86,13 @@ class WriteBatcher:
         if self._context.commands:
             self._failed.update(connections)
 
-    def _exceeds_quota(self) -> bool:
-        return storage_quota.is_exceeded(self._context.store.tree, self._context.config.limits.quota_bytes)
-
     def _accept(self, command: bytes, waiter: Waiter) -> bool:
         """Return whether a command may proceed. A write that the quota forbids gets its error here."""
         if not isinstance(waiter, PendingWrite):
             return True
         if waiter.connection in self._failed:
             return False
-        if not self._exceeds_quota():
-            return True
-        self._context.log_throttled("quota", "the znodes have reached limits.quota_bytes; only deletions are accepted")
-        return not storage_quota.reject_if_growing(command, waiter)
+        return not (self._quota.is_reached() and storage_quota.reject_if_growing(command, waiter))
 
     def _recheck(self, command: bytes, waiter: Waiter) -> bool:
         """Withdraw a queued write if its client has disconnected, or the quota was reached in the meantime."""

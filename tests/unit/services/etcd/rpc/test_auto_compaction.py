@@ -10,6 +10,7 @@ import pytest
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
@@ -43,10 +44,12 @@ class CompactorHarness:
     """An `AutoCompactor` with a store in which one key can be written every simulated minute."""
 
     def __init__(self, quota_bytes: int = 1 << 30) -> None:
-        self.store = EtcdStore(quota_bytes)
+        self.store = EtcdStore()
         self.proposer = ImmediateProposer(self.store)
         self.group = PipelineHarness()
-        self.compactor = AutoCompactor(self.store, self.group, self.proposer, HISTORY_S * 1000, 1000)
+        self.compactor = AutoCompactor(
+            self.store, self.group, self.proposer, HISTORY_S * 1000, StorageQuota(quota_bytes)
+        )
         self.minutes = 0
 
     def write(self, minutes: int, value: bytes = b"") -> None:
@@ -91,7 +94,7 @@ def test_history_is_compacted_before_quota_is_exceeded() -> None:
     harness = CompactorHarness(quota_bytes=30_000)
     for _ in range(300):
         harness.write(1, bytes(500))
-        assert not harness.store.exceeds_quota(1000)
+        assert harness.store.size_bytes < 30_000
 
 
 def test_lost_compaction_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:

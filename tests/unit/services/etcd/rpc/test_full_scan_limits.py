@@ -11,6 +11,7 @@ import pytest
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.rpc import maintenance
 from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, MaintenanceServer
@@ -30,7 +31,7 @@ class MaintenanceHarness:
         pipeline: Any = PipelineHarness()
         pipeline.describe = lambda: SimpleNamespace(applied_index=1)
         self._maintenance = MaintenanceServer(
-            self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), 1 << 20, Scheduler()
+            self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), StorageQuota(), Scheduler()
         )
 
     def start_call(self, method: str, *, reads: bool = True) -> RecordedCall:

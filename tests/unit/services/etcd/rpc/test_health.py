@@ -46,8 +46,8 @@ def test_health_watch_reports_status_immediately(etcd: EtcdApiCluster, quorate: 
                 next(channel.stream_stream("/grpc.health.v1.Health/Watch")(iter(()), timeout=10))
 
 
-def test_nospace_alarm_is_raised_when_quota_is_nearly_used() -> None:
-    options = EtcdConfig(quota_bytes=8_000, max_request_bytes=4_000)
+def test_nospace_alarm_is_raised_and_puts_fail_until_space_is_freed() -> None:
+    options = EtcdConfig(quota_bytes=5_000)
     with running_frontends(options=options) as frontends:
         assert not frontends.call(ALARM, b"", pb.AlarmResponse).alarms
         for key in (b"a", b"b"):
@@ -57,11 +57,21 @@ def test_nospace_alarm_is_raised_when_quota_is_nearly_used() -> None:
         assert [*frontends.call(ALARM, b"", pb.AlarmResponse).alarms] == [alarm]
         assert not frontends.call(ALARM, pb.AlarmRequest(alarm=pb.CORRUPT), pb.AlarmResponse).alarms
         assert list(status.errors) == [f"memberID:{alarm.memberID} alarm:NOSPACE "]
-        with pytest.raises(grpc.RpcError, match="database space exceeded"):
-            frontends.call(PUT, pb.PutRequest(key=b"c", value=bytes(3_500)), pb.PutResponse)
-        frontends.call(PUT, pb.PutRequest(key=b"c", value=bytes(1_900)), pb.PutResponse)
-        with pytest.raises(grpc.RpcError, match="database space exceeded"):
-            frontends.call("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=10), pb.LeaseGrantResponse)
+        put, txn = pb.PutRequest(key=b"c"), "/etcdserverpb.KV/Txn"
+        nested = pb.RequestOp(request_txn=pb.TxnRequest(failure=[pb.RequestOp(request_put=put)]))
+        for path, request in (
+            (PUT, put),
+            (txn, pb.TxnRequest(failure=[pb.RequestOp(request_put=put)])),
+            (txn, pb.TxnRequest(success=[nested])),
+            ("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=10)),
+        ):
+            with pytest.raises(grpc.RpcError, match="database space exceeded"):
+                frontends.call(path, request, pb.PutResponse)
+        deletion = pb.TxnRequest(success=[pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"a"))])
+        revision = frontends.call(txn, deletion, pb.TxnResponse).header.revision
+        frontends.call("/etcdserverpb.KV/Compact", pb.CompactionRequest(revision=revision), pb.CompactionResponse)
+        assert not frontends.call(ALARM, b"", pb.AlarmResponse).alarms
+        frontends.call(PUT, put, pb.PutResponse)
 
 
 def test_corrupt_alarm_names_divergent_member() -> None:

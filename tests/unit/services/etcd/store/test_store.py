@@ -6,7 +6,6 @@ import tracemalloc
 from typing import Any
 
 import pytest
-from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,15 +13,11 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
-from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from quorate.services.etcd.store.txn import is_read_only
-from tests.support.etcd.frontend_fakes import PipelineHarness
-from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import (
     apply,
-    apply_all,
     decode_result,
     encode_command,
     finish_compaction,
@@ -566,57 +561,6 @@ def test_put_with_unknown_lease_fails(store: EtcdStore) -> None:
 
 
 # --- Quota ------------------------------------------------------------------------------------
-
-
-def test_local_quota_does_not_affect_apply() -> None:
-    """Regression test: raising the quota one node at a time used to make the replicas diverge."""
-    stores = [EtcdStore(quota_bytes) for quota_bytes in (1_000, 1 << 30)]
-    puts = [pb.PutRequest(key=b"a", value=bytes(300)), pb.PutRequest(key=b"b", value=bytes(300), prev_kv=True)]
-    batch: list[Message | bytes] = [
-        *puts,
-        pb.TxnRequest(success=[operation(put) for put in puts]),
-        commands.grant(1, 10),
-    ]
-    results = [store.apply([*map(encode_command, batch)], 1) for store in stores]
-    assert results[0] == results[1]
-    assert stores[0].digest() == stores[1].digest()
-
-
-class ImmediateProposer:
-    """A `Proposer` that applies each command to the store immediately."""
-
-    def __init__(self, store: EtcdStore) -> None:
-        self._store = store
-
-    def propose(self, command: bytes, waiter: Any, cost: object = None) -> None:
-        [result] = apply_all(self._store, [command])
-        waiter.reply(result.body)
-
-    def propose_as_leader(self, commands: Any, waiters: Any, term: int) -> None: ...
-
-
-def test_full_store_accepts_puts_again_after_delete_and_compaction() -> None:
-    store = EtcdStore(quota_bytes=100_000)
-    server: Any = KvServer(store, ImmediateProposer(store), PipelineHarness().reads, 128)
-
-    def error_message(handler: Any, request: Message) -> str:
-        call = RecordedCall()
-        handler(call, request.SerializeToString())
-        return "" if call.failure is None else call.failure[1]
-
-    value = bytes(10_000)
-    errors = [error_message(server.put, pb.PutRequest(key=b"a", value=value)) for _ in range(10)]
-    assert errors == [""] * 9 + [EtcdError.NO_SPACE.message]
-    before = store.digest()
-    write_op = operation(pb.PutRequest(key=b"b", value=value))
-    nested = operation(pb.TxnRequest(failure=[write_op]))
-    assert error_message(server.txn, pb.TxnRequest(failure=[write_op])) == EtcdError.NO_SPACE.message
-    assert error_message(server.txn, pb.TxnRequest(success=[nested])) == EtcdError.NO_SPACE.message
-    assert store.digest() == before
-    assert error_message(server.txn, pb.TxnRequest(success=[operation(pb.DeleteRangeRequest(key=b"a"))])) == ""
-    assert error_message(server.compact, pb.CompactionRequest(revision=store.revision)) == ""
-    assert store.size_bytes == 0
-    assert error_message(server.put, pb.PutRequest(key=b"a", value=value)) == ""
 
 
 def test_store_size_accounts_for_lease_memory(store: EtcdStore) -> None:

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
+from quorate.services.common.quota import StorageQuota
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import Commit, Task
 from quorate.services.objects.store.store import ObjectsStore
@@ -33,7 +34,7 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
     cluster.add(node, APPLES, 5)
     exhaust_quota(cluster)
     cluster.add(node, APPLES, 0)
-    assert cluster.shard(node).stats()["alarm"] == 1
+    assert cluster.shard(node).context.config.quota.is_reached()
     for rejected in (
         cluster.add(node, PEARS, 1),
         cluster.move(node, "apples", "pears", 1),
@@ -46,7 +47,7 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
     assert cluster.add(node, APPLES, 1).value == b"6", "a change that does not grow the object is allowed"
     assert cluster.run(node, cluster.frontend(node).delete(LARGE)).value == b"true"
     assert cluster.move(node, "apples", "pears", 1).value == b"[5,1]"
-    assert cluster.shard(node).stats()["alarm"] == 0
+    assert not cluster.shard(node).context.config.quota.is_reached()
 
 
 def test_call_over_quota_does_not_fail_the_rest_of_its_batch() -> None:
@@ -84,7 +85,8 @@ def test_replacing_a_named_task_is_allowed_over_quota() -> None:
     store = ObjectsStore()
     timer, other = (Commit((), tasks=(Task(TaskSpec(1, "/cell/a/add", b"{}", name=name)),)) for name in "ab")
     store.apply([msgspec.msgpack.encode(timer)], 0)
-    assert not Quota(store, 1).rejects(timer) and Quota(store, 1).rejects(other)
+    quota = Quota(store, StorageQuota(1))
+    assert not quota.rejects(timer) and quota.rejects(other)
 
 
 def test_quota_limits_the_total_of_the_shards_on_a_node() -> None:
@@ -98,3 +100,16 @@ def test_quota_limits_the_total_of_the_shards_on_a_node() -> None:
     assert cluster.run(0, cluster.frontend(0).delete(ObjectName("cell", "0"))).value == b"true"
     cluster.sleep(0.3)
     assert cluster.add(0, APPLES, 1).problem is None
+
+
+def test_shards_stop_growing_when_a_follower_is_full_of_other_shards() -> None:
+    cluster = sharded_cluster(5, 5, quota_bytes=100_000)
+    full = cluster.leader_of(0)
+    quota = cluster.shard(full).context.config.quota
+    quota.measure = lambda: quota.own_limit_bytes
+    cluster.sleep(2)
+    followed = [shard for shard in cluster.frontend(full).shards if cluster.leader_of(shard) != full]
+    exhausted = {shard for shard in range(5) if cluster.shard(cluster.leader_of(shard), shard).quota.is_exhausted()}
+    assert exhausted and exhausted <= {*followed}
+    quota.measure = lambda: 0
+    cluster.wait_until(lambda: not any(r.quota.is_exhausted() for s in range(5) for r in cluster.replicas(s).values()))

@@ -16,7 +16,7 @@ def test_deletions_are_the_only_writes_allowed_while_quota_is_exceeded() -> None
             raw = await RawClient.open(cluster.endpoints[0])
             for path, size_bytes in ((b"/a", 0), (b"/b", 0), (b"/large", 100_000)):
                 assert (await raw.call(1, Op.CREATE, Create(path, bytes(size_bytes)).encode()))[0] == 0
-            assert cluster.nodes[1].frontend.stats()["alarm"] == 1
+            assert cluster.nodes[1].frontend.config.quota.is_reached()
             exceeded = ErrorCode.QUOTA_EXCEEDED
             requests = (
                 (Op.DELETE, Delete(b"/a").encode(), 0),
@@ -38,7 +38,7 @@ def test_deletions_are_the_only_writes_allowed_while_quota_is_exceeded() -> None
             zxids = [zxid for _, zxid, _, _ in replies if zxid]
             assert zxids == sorted(zxids)
             assert (await raw.call(9, Op.CREATE, Create(b"/more", b"").encode()))[0] == 0
-            assert cluster.nodes[1].frontend.stats()["alarm"] == 0
+            assert not cluster.nodes[1].frontend.config.quota.is_reached()
 
     on_simulated_loop(work)
 

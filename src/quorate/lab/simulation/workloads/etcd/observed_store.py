@@ -70,7 +70,7 @@ class ObservedStore(SmallChunkStore):
     """An etcd store for simulations that checks invariants and reports results and state to compare replicas."""
 
     def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
-        super().__init__(OPTIONS.quota_bytes)
+        super().__init__()
         self.delete_batch_size = DELETE_BATCH_SIZE
         self.applied_count = 0
         """The number of commands applied so far."""

@@ -1,0 +1,39 @@
+"""The storage quota of a service on one node, which bounds the memory of the service's data.
+
+A frontend rejects writes that add data exactly while the quota is reached. The node's log, status and metrics report
+the same condition, so no service can reject writes silently. A store must never read the quota in `apply`, because it
+may differ between nodes and may have changed when the log is replayed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
+"""This is etcd's default. More data takes longer to snapshot and to load, so an operator has to ask for it."""
+
+
+class StorageQuota:
+    """The limit and the usage of one service's data. The node sets the limits, and the frontend sets `measure`.
+
+    Example:
+        ```python
+        config.quota.measure = lambda: store.size_bytes
+        if adds_data(command) and config.quota.is_reached():
+            reject(request)
+        ```
+    """
+
+    def __init__(self, own_limit_bytes: int = MAX_DEFAULT_QUOTA_BYTES) -> None:
+        self.own_limit_bytes = own_limit_bytes
+        """The quota from this node's configuration or memory limit."""
+        self.limit_bytes = own_limit_bytes
+        """The quota to enforce, which is the smallest among this node and the others that replicate its data."""
+        self.full_peers: Collection[int] = ()
+        """The connected nodes that have reached their own quota. With shards, they hold other data than this node."""
+        self.measure: Callable[[], int] = lambda: 0
+        """Returns the usage in bytes. The data must need less than twice as much memory, whatever its shape."""
+
+    def is_reached(self) -> bool:
+        return self.measure() >= self.limit_bytes
