@@ -31,6 +31,7 @@ from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.retry import KazooRetry
 
 from quorate.node.config.config import NodeConfig, make_config, render_config
+from quorate.services.registry import listeners_of
 
 READY_TIMEOUT_S = 60.0
 """Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
@@ -294,7 +295,7 @@ class Cluster:
         self.name = name
         self._settings = settings or {}
         self._services = services
-        self._listeners = [*services, *spare_services, "admin"]
+        self._listeners = [*listeners_of([*services, *spare_services]), "admin"]
         self._protocol = protocol
         self._clients: list[Any] = []
         self._closed = False
