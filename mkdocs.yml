@@ -129,6 +129,7 @@ nav:
       - operations/kubernetes.md
       - operations/tls.md
       - operations/access-control.md
+      - operations/outbound.md
       - operations/zookeeper-acls.md
       - operations/monitor.md
       - operations/doctor.md

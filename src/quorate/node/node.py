@@ -79,6 +79,7 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.quiescence import Quiescence
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
+from quorate.node.security.cluster_listeners import ClusterListeners
 from quorate.node.security.context import SecurityContext
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
@@ -173,6 +174,9 @@ class Node:
         secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
         self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
+        self.cluster_listeners = ClusterListeners(
+            config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
+        )
         outbox = Outbox(self._links, environment.clock)
         self._quiescence = Quiescence(config.timing, self._links, lambda: self._host)
         driver = self._driver = self._build_driver(outbox)
@@ -403,6 +407,7 @@ class Node:
             connections=budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare(),
             credentials=self._security.credentials(hosted.service.name),
             reload_credentials=self._security.reload,
+            outbound_policy=self.cluster_listeners.policy,
             audit=self._security.audit,
             data_dir=str(config.data),
             wal_size_bytes=self._wal.size_bytes,

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkabl
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.runtime.scheduler import Scheduler
+from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.connection_budget import ConnectionShare
@@ -871,6 +872,8 @@ class FrontendConfig:
     """The TLS credentials, or None if clients connect in plaintext."""
     reload_credentials: Callable[[], list[str]] = list
     """Reloads the node's certificates and token files immediately, and returns the errors."""
+    outbound_policy: Callable[[], OutboundPolicy] = OutboundPolicy
+    """Returns the current policy, which every connection to a destination that a client has chosen must pass."""
     metrics: NodeMetricsView | None = None
     audit: AuditSink | None = None
     """The audit log. Membership changes and leadership transfers are always recorded, and the sink says which other

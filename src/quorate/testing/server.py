@@ -31,7 +31,6 @@ from quorate.objects.model.clock import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
-from quorate.services.config import ServiceConfig
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.frontend import ConsulFrontend
@@ -102,13 +101,13 @@ class Server:
                 method that never returns blocks the server.
             capture_outbound: Whether the HTTP requests that objects schedule are recorded in `outbound` instead of
                 being sent.
-            settings: Values for the `[etcd]`, `[zookeeper]`, `[consul]` and `[objects]` sections by name, such as
+            settings: Values for the `[etcd]`, `[zookeeper]`, `[consul]`, `[objects]` and `[outbound]` by name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
         Raises:
             ValueError: A setting is invalid.
         """
-        self._service_configs = _read_service_configs(settings or {})
+        self._settings = _read_settings(settings or {})
         self._code = UserCode(objects) if objects else None
         self._objects_address = Address(HOST, 0)
         self._clock = ServerClock()
@@ -333,6 +332,8 @@ class Server:
         for hosted in node.routers():
             if isinstance(hosted.router, ObjectsRouter) and isinstance(hosted.router.listener, HttpListener):
                 self._objects_address = Address(HOST, hosted.router.listener.port)
+        bound = self._ports | {"objects": self._objects_address.port}
+        node.cluster_listeners.own |= {name: str(Address(HOST, port)) for name, port in bound.items()}
 
     def _object_services(self) -> list[HostedService]:
         code = self._code
@@ -341,7 +342,7 @@ class Server:
         environment = replace(real_environment(), now_ms=self._clock.now_ms)
         if self._outbound is not None:
             environment = replace(environment, post=self._outbound._capture)
-        settings = self._service_configs["objects"]
+        settings = self._settings.service_configs["objects"]
         assert isinstance(settings, ObjectsConfig)
         service = make_service(lambda: InlineWorker(code, environment), HttpListener, settings)
         return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
@@ -360,7 +361,8 @@ class Server:
             listen,
             storage=storage,
             services=ALL_SERVICES,
-            service_configs=self._service_configs,
+            service_configs=self._settings.service_configs,
+            outbound=self._settings.outbound,
         )
 
     async def _expire(self) -> None:
@@ -420,16 +422,17 @@ class Server:
                 self._disk.close()
 
 
-def _read_service_configs(settings: Mapping[str, Any]) -> Mapping[str, ServiceConfig]:
-    """Validate `settings` as a node would, and return the section of each service. Raises ValueError."""
+def _read_settings(settings: Mapping[str, Any]) -> NodeConfig:
+    """Validate `settings` as a node would, and return a configuration that has them. Raises ValueError."""
     for name in settings:
         if name in ("objects.code", "objects.token_file", "objects.call_timeout_ms", "objects.max_memory_bytes"):
             raise ValueError(f"{name} cannot be set here: this server needs no tokens, and has no worker process")
-        if not name.startswith(tuple(f"{service}." for service in (*ALL_SERVICES, "objects"))):
-            raise ValueError(f"{name} cannot be set here: expected [etcd], [zookeeper], [consul] or [objects]")
+        if not name.startswith(tuple(f"{service}." for service in (*ALL_SERVICES, "objects", "outbound"))):
+            sections = "[etcd], [zookeeper], [consul], [objects] or [outbound]"
+            raise ValueError(f"{name} cannot be set here: expected {sections}")
     required = {"cluster": "quorate", "node": 0, "data": ".", "members": {"0": str(_UNUSED_PEER_ADDRESS)}}
     try:
-        return make_config(required, settings, source="settings").service_configs
+        return make_config(required, settings, source="settings")
     except ConfigError as error:
         raise ValueError(str(error)) from None
 

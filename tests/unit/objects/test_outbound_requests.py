@@ -14,11 +14,12 @@ import msgspec
 import pytest
 
 import quorate
+from quorate.common.security.outbound_policy import ClusterListener, Destination, DestinationRefused, OutboundPolicy
 from quorate.objects.model.deferred_calls import TaskBuilder
 from quorate.objects.model.outbound import Secret, decode_headers, encode_headers
 from quorate.objects.protocol.messages import ObjectName, OutboundRequest
 from quorate.objects.worker.environment import real_environment
-from quorate.objects.worker.outbound import OutboundError, OutboundRefused, send_request
+from quorate.objects.worker.outbound import OutboundError, send_request
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.store.commands import StoredTask
 from tests.support.objects_cluster import Cluster
@@ -94,7 +95,9 @@ def test_secret_is_read_for_each_attempt_and_appears_in_no_error(
 
     def send(path: str = "/") -> int:
         headers = encode_headers({"Authorization": Secret("key", prefix="Bearer ")})
-        return send_request(OutboundRequest(1, f"http://127.0.0.1:{port}{path}", b"", headers, (), str(tmp_path)))
+        return send_request(
+            OutboundRequest(1, f"http://127.0.0.1:{port}{path}", b"", headers, OutboundPolicy(), str(tmp_path))
+        )
 
     with pytest.raises(OutboundError, match="key cannot be read"):
         send()
@@ -119,26 +122,44 @@ def test_listed_name_cannot_lead_to_an_unlisted_internal_address(
         socket, "getaddrinfo", lambda host, *a, **k: look_up(answers.pop(0) if host == "a.example" else host, *a, **k)
     )
     for scheme in ("http", "https"):
-        with pytest.raises(OutboundRefused, match="internal address"):
-            send_request(OutboundRequest(1, f"{scheme}://a.example:{port}/", b"", (), ("*.example",)))
+        with pytest.raises(DestinationRefused, match="internal address"):
+            send_request(
+                OutboundRequest(1, f"{scheme}://a.example:{port}/", b"", (), OutboundPolicy(allow_list=("*.example",)))
+            )
     assert not received
-    assert send_request(OutboundRequest(1, f"http://a.example:{port}/", b"", (), ("*.example", "127.0.0.1"))) == 204
+    policy = OutboundPolicy(allow_list=("*.example", "127.0.0.1"))
+    assert send_request(OutboundRequest(1, f"http://a.example:{port}/", b"", (), policy)) == 204
     assert answers == ["127.0.0.2"], "the name is resolved only once"
 
 
-def test_proxy_is_trusted_with_addresses_unless_it_is_bypassed(
+def test_proxy_does_not_lead_around_the_policy(
     receiver: tuple[int, list[str | None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port, received = receiver
-    request = OutboundRequest(1, f"http://localhost:{port}/", b"", (), ("localhost",))
-    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
-    monkeypatch.setenv("no_proxy", "a.example")
-    assert send_request(request) == 204
-    for bypassed in ("localhost", f"localhost:{port}", "*"):
+    look_up = socket.getaddrinfo
+
+    def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
+        if host.endswith(".example"):
+            raise socket.gaierror(socket.EAI_NONAME, "only the proxy can resolve external names")
+        return look_up(host, *arguments, **options)
+
+    def send(url: str) -> int:
+        policy = OutboundPolicy((ClusterListener(4181, ("127.0.0.1",)),), allow=(Destination("b.example", 4181),))
+        return send_request(OutboundRequest(1, url, b"", (), policy))
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    for scheme in ("http", "https"):
+        monkeypatch.setenv(f"{scheme}_proxy", f"http://127.0.0.1:{port}")
+    for bypassed in ("*", "other.example"):
         monkeypatch.setenv("no_proxy", bypassed)
-        with pytest.raises(OutboundRefused, match="internal address"):
-            send_request(request)
-    assert len(received) == 1
+        for url in ("http://localhost:4181/", "https://0x7f.1:4181/", "http://2852039166/", "http://169.254.169.254"):
+            with pytest.raises(DestinationRefused):
+                send(url)
+    for url in ("http://a.example:4181/", "http://169.254.169.254./"):
+        with pytest.raises(DestinationRefused):
+            send(url)
+    assert not received
+    assert send("http://a.example/") == send("http://b.example:4181/") == 204
 
 
 class Hook(quorate.Object):

@@ -28,7 +28,8 @@ _CONTENT_LENGTH: Final = re.compile(r"[0-9]{1,9}")
 class SimpleRequestParser:
     """A fast path that parses one connection's common HTTP/1.1 requests without h11, caching repeated headers.
 
-    Connections that send identical headers usually share one mapping, so callers can cache by its identity.
+    Connections that send identical headers usually share one mapping, so callers can cache what they parse from it
+    by its identity. They must not cache the result of a security check.
     """
 
     def __init__(self, max_head_bytes: int) -> None:

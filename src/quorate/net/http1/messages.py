@@ -12,11 +12,6 @@ import msgspec
 
 from quorate.common.security.principal import ANONYMOUS, Principal
 
-HEALTH_CHECK_HEADER: Final = "quorate-health-check"
-"""Marks the requests of Consul health checks. A Consul client chooses their content, but they come from a node's own
-address, so a listener that is protected only by its address must not let them read or change data.
-"""
-HEALTH_CHECK_REJECTED_MESSAGE: Final = "health checks may not use this endpoint"
 CONNECTION_CLOSE: Final = ("connection", "close")
 """The server closes the connection after a response with this header field."""
 

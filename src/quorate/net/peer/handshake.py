@@ -44,7 +44,7 @@ from quorate.net.peer.shared_secret_auth import AuthRequest, SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.storage.datadir.metadata import is_incarnation
 
-WIRE_VERSION: Final = 5
+WIRE_VERSION: Final = 6
 """The version of the framing and of this handshake. It can stay the same as long as nodes can exchange their supported
 formats.
 """
@@ -78,6 +78,7 @@ class LocalIdentity:
     founders: Mapping[int, str] = field(default_factory=dict)
     joining: bool = False
     configured_founders: Sequence[int] = ()
+    listeners: Mapping[str, str] = field(default_factory=dict)
     services: tuple[str, ...] = ()
     release: str = __version__
     formats: tuple[int, int] = (OLDEST, NEWEST)

@@ -70,6 +70,8 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """Whether the node is waiting to join an existing cluster instead of forming a new one."""
     configured_founders: Sequence[int] = ()
     """The founding members according to the sender's configuration, while it is forming a cluster."""
+    listeners: Mapping[str, str] = {}
+    """The `host:port` that each of the sender's listeners binds, or will bind once its service is enabled."""
 
 
 class Hello(PeerIdentity, frozen=True, kw_only=True, tag="Hello"):

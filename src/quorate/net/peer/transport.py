@@ -133,6 +133,8 @@ class PeerLink:
         self._replacement_task: asyncio.Task[_OutgoingConnection | None] | None = None
         """The task that dials a replacement for the current connection."""
         self._is_removed = False
+        self.ips: tuple[str, ...] = ()
+        """The IP addresses that the peer's host had at the last successful lookup."""
         self._last_logged_error: str | None = None
 
     def enqueue(self, item: Any) -> None:
@@ -285,6 +287,7 @@ class PeerLink:
         address_text = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
         try:
             ips = await resolve(address[0])
+            self.ips = tuple(ips)
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await connect_to_any(partial(loop.create_connection, lambda: connection), ips, address, context)
                 await asyncio.wait([connection.handshake_done])

@@ -28,6 +28,7 @@ from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
+from quorate.common.security.outbound_policy import parse_destination
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import SettingsReader, keys_of, render_section, toml_value
@@ -36,6 +37,7 @@ from quorate.node.config.security import (
     TLS_LISTENERS,
     AdminConfig,
     AuditConfig,
+    OutboundConfig,
     exposure_problem,
     is_loopback,
     read_insecure,
@@ -286,6 +288,7 @@ class NodeConfig:
     """
     admin: AdminConfig = field(default_factory=AdminConfig)
     audit: AuditConfig = field(default_factory=AuditConfig)
+    outbound: OutboundConfig = field(default_factory=OutboundConfig)
     log: LogConfig = field(default_factory=LogConfig)
     name: str = name_setting(64)
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
@@ -534,6 +537,7 @@ _NODE_SECTIONS: Mapping[str, type] = MappingProxyType(
         "backup": BackupConfig,
         "admin": AdminConfig,
         "audit": AuditConfig,
+        "outbound": OutboundConfig,
         "log": LogConfig,
     }
 )
@@ -579,6 +583,8 @@ class _NodeConfigReader(SettingsReader):
             self._check_limits(values["limits"])
         if values["storage"] is not None:
             self._check_storage(values["storage"])
+        if values["outbound"] is not None:
+            self._check_outbound(values["outbound"])
         for name, section in values["service_configs"].items():
             self._check_required_certificates(name, section, values["tls_overrides"].get(name, values["tls"]))
         return None if self.problems else NodeConfig(**values)
@@ -795,6 +801,15 @@ class _NodeConfigReader(SettingsReader):
                     f"must be at least limits.max_request_bytes ({limits.max_request_bytes}), so that the largest "
                     "request fits",
                 )
+
+    def _check_outbound(self, outbound: OutboundConfig) -> None:
+        for key, entries in (("allow", outbound.allow), ("deny", outbound.deny)):
+            for entry in entries:
+                try:
+                    parse_destination(entry)
+                except ValueError:
+                    examples = '"lb.example.com", "10.0.0.0/8:2379" or "[::1]:4181"'
+                    self.report_invalid(f"outbound.{key}", entry, f"must be HOST or HOST:PORT, such as {examples}")
 
     def _check_storage(self, storage: StorageConfig) -> None:
         if storage.snapshot_threshold_bytes < 2 * storage.segment_bytes:

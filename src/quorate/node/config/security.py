@@ -1,4 +1,4 @@
-"""The security settings of a node: `[tls]`, `insecure`, `[admin]` and `[audit]`.
+"""The security settings of a node: `[tls]`, `insecure`, `[admin]`, `[audit]` and `[outbound]`.
 
 ```toml
 insecure = ["zookeeper"]  # accepts plaintext from other machines; true means all listeners
@@ -102,6 +102,22 @@ class AuditConfig:
     def __post_init__(self) -> None:
         # Nodes compare their settings, and the order of this list has no meaning.
         object.__setattr__(self, "requests", tuple(sorted({*self.requests})))
+
+
+@dataclass(frozen=True, slots=True)
+class OutboundConfig:
+    """The `[outbound]` section: where Consul's health checks and the HTTP requests of objects may connect.
+
+    The cluster's own listeners and cloud metadata addresses are refused by default. An entry is `HOST` or `HOST:PORT`,
+    where HOST is a name, an address or a CIDR network, in brackets for IPv6. Use the same values on every node.
+    """
+
+    allow: tuple[str, ...] = ()
+    """The destinations that are allowed although they are refused by default or listed in `deny`. A client that can
+    register a check or choose a URL can send any request to them.
+    """
+    deny: tuple[str, ...] = ()
+    """Further destinations to refuse, such as a load balancer in front of the cluster."""
 
 
 def read_tls(reader: SettingsReader) -> tuple[TlsConfig | None, Mapping[str, TlsConfig]]:

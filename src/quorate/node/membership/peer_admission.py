@@ -32,6 +32,7 @@ from quorate.net.wire.admin import MemberStatus
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
+from quorate.node.config.security import LISTENERS
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.metadata import Identity, compute_cluster_id
@@ -106,6 +107,8 @@ class PeerAdmission:
         self._cluster_leader = cluster_leader
         self._admin_addresses: dict[NodeId, str] = {}
         """The admin addresses that peers sent in their handshakes."""
+        self.peer_listeners: dict[NodeId, Mapping[str, str]] = {}
+        """The listeners that peers sent in their handshakes."""
         self.unknown_peers: dict[NodeId, str] = {}
         """The addresses of peers that are known only from their own handshakes."""
         self._unknown_incarnations: dict[NodeId, str] = {}
@@ -330,6 +333,7 @@ class PeerAdmission:
             founders=identity.founders,
             joining=self.state is JoinState.JOINING,
             configured_founders=sorted(config.members) if self.state is JoinState.FORMING else (),
+            listeners={name: str(config.listen[name]) for name in LISTENERS},
         )
 
     def admit(self, peer: PeerIdentity) -> None:
@@ -349,6 +353,7 @@ class PeerAdmission:
             self._admit_joining_peer(peer)
         self._admin_addresses[peer.node] = peer.admin
         self._advertised_addresses[peer.node] = peer.address
+        self.peer_listeners[peer.node] = peer.listeners
         self._rejections.pop(peer.node, None)
 
     def on_rejected_by(self, peer: NodeId, code: RejectionCode, cluster_id: str, reason: str) -> None:
@@ -511,6 +516,8 @@ class PeerAdmission:
                 f"node {peer.node} has a different data directory: {fixed_reason}", RejectionCode.OTHER_INCARNATION
             )
         previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
+        # The node opens its listeners once any member admits it, which may be before it connects to this one again.
+        self.peer_listeners.setdefault(peer.node, peer.listeners)
         self.join_requests[peer.node] = JoinRequest(
             peer.node, peer.incarnation, previous_incarnation, peer.address, peer.admin, received_ms=self._now_ms()
         )

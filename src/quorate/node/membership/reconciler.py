@@ -40,7 +40,7 @@ from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore, MembershipResult
-from quorate.services.registry import SERVICES
+from quorate.services.registry import SERVICES, listeners_of
 from quorate.storage.datadir.metadata import Identity
 
 _log = logging.getLogger(__name__)
@@ -266,11 +266,12 @@ class MembershipReconciler:
         if member is None or member.incarnation != self._identity.incarnation:
             return
         config = self._config
+        services = self._store.directory.filter_services(SERVICES) or config.services
         current = (
             str(config.members[config.node]),
             str(config.listen.admin),
             config.display_name(),
-            config.advertised_addresses(self._store.directory.filter_services(SERVICES) or config.services),
+            config.advertised_addresses(listeners_of(services)),
         )
         if (member.address, member.admin, member.name, member.client_addresses) != current:
             self._submit(UpdateAddresses(config.node, self._identity.incarnation, *current), now_ms)

@@ -24,8 +24,6 @@ from urllib.parse import urlsplit
 from quorate.common.security.certificate_identity import IdentityKind
 from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1.messages import (
-    HEALTH_CHECK_HEADER,
-    HEALTH_CHECK_REJECTED_MESSAGE,
     Request,
     Response,
     json_response,
@@ -171,12 +169,10 @@ class Authorizer:
         return None if name is None else Principal(name, AuthMethod.TOKEN)
 
     def check_origin(self, request: Request) -> Response | None:
-        """Return an error response if the request may be cross-site, DNS-rebound or a health check, otherwise None.
+        """Return an error response if the request may be cross-site or DNS-rebound, otherwise None.
 
         Credentials are ignored.
         """
-        if HEALTH_CHECK_HEADER in request.headers:
-            return json_response({"problem": HEALTH_CHECK_REJECTED_MESSAGE}, HTTPStatus.FORBIDDEN)
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
         if not self._is_allowed_host(host):
             problem = f"unknown host name {host!r}: use an IP address, or add the name to admin.allowed_hosts"

@@ -20,7 +20,7 @@ HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e]*")
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _SECRET_NAME: Final = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
 _URL: Final = re.compile(r"https?://([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?([/?#][\x21-\x7e]*)?", re.ASCII)
-"""Only URLs on whose host all parsers agree. Otherwise the allow-list could check one host while another is used."""
+"""Only URLs on whose host all parsers agree. Otherwise the policy could check one host while another is used."""
 _RESERVED_HEADERS: Final = frozenset({"connection", "content-length", "host", "transfer-encoding"})
 
 

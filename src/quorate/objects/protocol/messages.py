@@ -24,6 +24,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from quorate.common.security.outbound_policy import OutboundPolicy
+
 
 class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
     """Identifies an object by its class and key. The class name has the form used in URLs, such as `gift_card`."""
@@ -243,7 +245,7 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     body: bytes
     headers: tuple[tuple[str, str], ...] = ()
     """The headers as the task stores them. See `quorate.objects.model.outbound`."""
-    allow_list: tuple[str, ...] = ()
+    policy: OutboundPolicy = OutboundPolicy()
     secrets_dir: str = ""
 
 
@@ -256,7 +258,7 @@ class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     error: str = ""
     """Why no response arrived, if that is known."""
     is_refused: bool = False
-    """Whether the allow-list forbids the request."""
+    """Whether the outbound policy forbids the request."""
 
 
 class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Catalogue"):

@@ -28,6 +28,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.common.runtime.interpreter import is_tested_interpreter
+from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import TypeMismatchError
 from quorate.crdt.context import Dot
@@ -69,7 +70,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.objects.protocol.task_info import redact_url
-from quorate.objects.worker.outbound import OutboundError, OutboundRefused, check_host
+from quorate.objects.worker.outbound import OutboundError, check_host
 
 _log = logging.getLogger(__name__)
 
@@ -180,8 +181,8 @@ class UserCodeExecutor:
         try:
             check_host(request)
             result = OutboundResult(request.work_id, await self._environment.post(request))
-        except OutboundError as error:
-            result = OutboundResult(request.work_id, 0, str(error), isinstance(error, OutboundRefused))
+        except (OutboundError, DestinationRefused) as error:
+            result = OutboundResult(request.work_id, 0, str(error), isinstance(error, DestinationRefused))
         except (MemoryError, RuntimeError) as error:
             # User code has left no memory for another thread.
             _log.error("%s: cannot send the request: %s", redact_url(request.url), error)

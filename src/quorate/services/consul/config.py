@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting
@@ -36,7 +36,7 @@ class ConsulConfig(ServiceConfig):
     """Milliseconds of silence after which a node's `serfHealth` check becomes critical."""
     check_allow_list: tuple[str, ...] = ()
     """The hosts that HTTP and TCP checks may connect to: addresses, CIDR networks, names and `*.domain` patterns. An
-    empty list allows every host.
+    empty list allows every host that `[outbound]` allows.
     """
     dns_enable_truncate: bool = False
     """Whether a UDP response that omits answers has the TC flag, which makes clients repeat the query over TCP."""

@@ -46,7 +46,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     name: str = ""
     """The display name from the member's configuration. It is empty until the member has reported it."""
     client_addresses: tuple[tuple[str, str], ...] = ()
-    """Pairs of a service name and the host:port at which that service's clients reach the member."""
+    """Pairs of the name of a service's listener and the host:port at which clients reach it on this member."""
 
 
 class NodeLabels(msgspec.Struct, frozen=True, array_like=True):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import int_setting, path_setting
 
@@ -49,7 +49,7 @@ class ObjectsConfig(ServiceConfig):
     """Seconds for which a browser may cache the response to a CORS preflight request."""
     outbound_allow_list: tuple[str, ...] = ()
     """The hosts that outbound requests may go to: names, `*.domain` patterns, addresses and CIDR networks. If a name
-    has a private or loopback address, list that too. An empty list allows every host.
+    has a private or loopback address, list that too. An empty list allows every host that `[outbound]` allows.
     """
     secrets_dir: Path | None = path_setting("directory with one file per secret")
     """The path of the directory in which `quorate.Secret` names a file."""

@@ -96,7 +96,14 @@ class ShardFrontend:
         )
         self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator, self.resolver)
         self.task_scheduler: Final = TaskScheduler(
-            store, group, worker, self.call_queues, self._run_task, self.task_delivery, context.settings
+            store,
+            group,
+            worker,
+            self.call_queues,
+            self._run_task,
+            self.task_delivery,
+            context.settings,
+            context.config.outbound_policy,
         )
         self._sweeper: Final = Sweeper(
             store, group, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000

@@ -261,7 +261,6 @@ def test_unusable_token_file_is_rejected(tmp_path: Path, content: str | None, mo
         ({"origin": "http://db1:4181"}, 200),
         *(({"origin": origin}, 403) for origin in ("http://evil.example", "null", "http://db1:80")),
         *(({"sec_fetch_site": site}, 403) for site in ("cross-site", "same-site")),
-        ({"quorate_health_check": "1"}, 403),
         *(({"sec_fetch_site": site}, 200) for site in ("none", "same-origin")),
         *(({"content_type": kind}, 415) for kind in ("text/plain", "", "application/x-www-form-urlencoded")),
         ({"content_type": "application/json; charset=utf-8"}, 200),

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import AllowList, OutboundPolicy
 from quorate.services.consul.agent import prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
@@ -45,7 +45,8 @@ def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10,
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             address = f"localhost:{server.sockets[0].getsockname()[1]}"
             target = TcpProbe(address) if path is None else HttpProbe(f"http://me:secret@{address}{path}", **options)
-            return await run_probe(target, timeout_s, Resolver(AllowList([allowed])))
+            policy = OutboundPolicy(allow_list=(allowed,), allow_list_setting="the list", trusts_listed_names=True)
+            return await run_probe(target, timeout_s, Resolver(lambda: policy))
 
     outcome = asyncio.run(run())
     assert outcome is not None and "secret" not in outcome.output
@@ -57,7 +58,7 @@ def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10,
     [
         (None, {}, "passing", "Success"),
         (None, {"allowed": "localhost"}, "passing", "Success"),
-        (None, {"allowed": "*.example.com"}, "critical", "not in consul.check_allow_list"),
+        (None, {"allowed": "*.example.com"}, "critical", "not in the list"),
         ("/busy", {}, "warning", "429 Too Many Requests"),
         ("/broken", {}, "critical", "500 Internal Server Error Output: oops"),
         ("/moved", {"method": "POST", "body": b"hi"}, "passing", "Output: POST /echo HTTP/1.1"),
@@ -66,9 +67,9 @@ def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10,
         ("/echo", {"headers": {"X-Test": ["a\r\nb: c"]}}, "critical", "line break"),
         ("/echo", {"headers": {"Content-Length ": ["0"]}}, "critical", "invalid method or header name"),
         ("/echo", {"method": "GET /other"}, "critical", "invalid method or header name"),
-        ("/moved", {}, "passing", "quorate-health-check: 1"),
         ("/loop", {}, "critical", "10 redirects"),
-        ("/away", {}, "critical", "169.254.169.254 is not in consul.check_allow_list"),
+        ("/away", {}, "critical", "169.254.169.254 is not in the list"),
+        ("/away", {"allowed": "0.0.0.0/0"}, "critical", "169.254.169.254:80 is an address for cloud metadata"),
         ("/endless", {}, "passing", "xxx"),
         ("/upgrade", {"headers": {"Upgrade": ["other"]}}, "critical", "another protocol"),
         ("/garbage", {}, "critical", "GET http://localhost"),
@@ -117,7 +118,7 @@ def test_slow_names_delay_neither_other_probes_nor_the_default_executor(monkeypa
         return real_getaddrinfo(host, *arguments, **options)
 
     async def run() -> None:
-        resolver = Resolver(AllowList())
+        resolver = Resolver(OutboundPolicy)
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             healthy = TcpProbe(f"localhost:{server.sockets[0].getsockname()[1]}")
             try:

@@ -21,10 +21,12 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
 from quorate.common.runtime.token_bucket import TokenBucket
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.consensus.api.replica import Leadership
 from quorate.services.consul.agent.prober import Prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
@@ -56,8 +58,7 @@ class CheckRunner(Component):
     def __init__(self, backend: Backend, timers: Timers) -> None:
         super().__init__(backend)
         self._timers = timers
-        allow_list = AllowList(backend.settings.check_allow_list)
-        self._prober = Prober(self._on_probed, allow_list, backend.config.scheduler, backend.group.random)
+        self._prober = Prober(self._on_probed, self._policy, backend.config.scheduler, backend.group.random)
         self._own_prefix = rows.make_key(rows.CHECK_PREFIX, backend.node_name)
         self._output_limits: dict[bytes, TokenBucket] = {}
         self._stale_keys: dict[bytes, None] = {}
@@ -111,6 +112,14 @@ class CheckRunner(Component):
             self._is_probing = not self._is_probing
             self._prober.clear()
             self.on_rows_changed(rows.keys_under(self.backend.store.table, self._own_prefix))
+
+    def _policy(self) -> OutboundPolicy:
+        return msgspec.structs.replace(
+            self.backend.config.outbound_policy(),
+            allow_list=self.backend.settings.check_allow_list,
+            allow_list_setting="consul.check_allow_list",
+            trusts_listed_names=True,
+        )
 
     def _should_probe(self) -> bool:
         group = self.backend.group

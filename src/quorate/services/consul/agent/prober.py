@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.runtime.scheduler import Priority, Scheduler
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
 from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition
@@ -38,13 +38,13 @@ class Prober:
     def __init__(
         self,
         report: Callable[[bytes, Outcome], Awaitable[None]],
-        allow_list: AllowList,
+        policy: Callable[[], OutboundPolicy],
         scheduler: Scheduler,
         random: RandomSource,
     ) -> None:
         self.probe_count = 0
         self._report = report
-        self._resolver = Resolver(allow_list)
+        self._resolver = Resolver(policy)
         self._scheduler = scheduler
         self._random = random
         self._tasks: dict[bytes, tuple[CheckDefinition, asyncio.Task[None]]] = {}

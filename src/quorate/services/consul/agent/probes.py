@@ -2,9 +2,8 @@
 
 Every probe opens a new connection, as in Consul, because a server that accepts no more connections is not healthy.
 
-Probes let a caller reach whatever the node can reach. The allow list is therefore applied to each connection, including
-those of redirects, and to the address that is dialed: a name cannot resolve to one address for the test and to another
-for the connection. Every request carries `HEALTH_CHECK_HEADER`, by which Quorate's own listeners refuse it.
+The outbound policy is applied to each connection, including those of redirects, and to the address that is dialed.
+Probes never use a proxy, because they would then test the proxy's view of the target.
 """
 
 from __future__ import annotations
@@ -16,7 +15,8 @@ import os
 import re
 import ssl
 from collections.abc import Mapping, Sequence
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from http.client import responses
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -24,8 +24,8 @@ from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 import h11
 
+from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
-from quorate.net.http1.messages import HEALTH_CHECK_HEADER
 from quorate.net.tls.contexts import default_context
 from quorate.services.consul.agent.resolver import Resolver
 
@@ -80,7 +80,7 @@ async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Res
         if error.errno in _LOCAL_ERRORS:
             return None
         problem = os.strerror(error.errno).lower() if isinstance(error, ConnectionError) and error.errno else str(error)
-    except (ValueError, h11.ProtocolError) as error:
+    except (DestinationRefused, ValueError, h11.ProtocolError) as error:
         problem = str(error)
     action = f"{probe.method} {_redact(probe.url)}" if isinstance(probe, HttpProbe) else f"dial tcp {probe.address}"
     return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
@@ -125,7 +125,7 @@ async def _exchange(
     if url.scheme not in ("http", "https") or not url.hostname:
         raise ValueError("expected a URL that starts with http:// or https:// and names a host")
     tls = _tls_context(probe.skip_verify) if url.scheme == "https" else None
-    fields = {"host": url.netloc.rpartition("@")[2], HEALTH_CHECK_HEADER: "1"}
+    fields = {"host": url.netloc.rpartition("@")[2]}
     if url.username is not None:
         credentials = unquote(f"{url.username}:{url.password or ''}").encode()
         fields["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
@@ -143,15 +143,12 @@ async def _connect(
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first address of `host` that is allowed and accepts the connection."""
     server_hostname = (server_name or host) if tls else None
-    failure: OSError = PermissionError(f"{host} is not in consul.check_allow_list")
-    for address in await resolver.resolve(host):
-        try:
-            return await asyncio.open_connection(
-                address, port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname
-            )
-        except OSError as error:
-            failure = error
-    raise failure
+    connect = partial(asyncio.open_connection, port=port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname)
+    *others, last = await resolver.resolve(host, port)
+    for address in others:
+        with suppress(OSError):
+            return await connect(address)
+    return await connect(last)
 
 
 @cache

@@ -13,9 +13,10 @@ import errno
 import ipaddress
 import socket
 import threading
+from collections.abc import Callable
 from typing import Final
 
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import DestinationRefused, OutboundPolicy
 
 MAX_THREADS: Final = 128
 
@@ -23,20 +24,40 @@ MAX_THREADS: Final = 128
 class Resolver:
     """Finds the addresses that a probe may connect to. It belongs to one event loop, and caches nothing."""
 
-    def __init__(self, allow_list: AllowList) -> None:
-        self._allow_list = allow_list
+    def __init__(self, policy: Callable[[], OutboundPolicy]) -> None:
+        self._policy = policy
         self._lookups: dict[str, asyncio.Future[list[str] | Exception]] = {}
         self._threads = asyncio.Semaphore(MAX_THREADS)
 
-    async def resolve(self, host: str) -> list[str]:
-        """Return the allowed addresses of an IP address or a name, or raise `OSError` or `ValueError`."""
+    async def resolve(self, host: str, port: int) -> list[str]:
+        """Return the allowed addresses of an IP address or a name, of which there is at least one.
+
+        Raises `DestinationRefused`, `OSError` or `ValueError`.
+        """
         try:
             addresses = [str(ipaddress.ip_address(host))]
         except ValueError:
             addresses = await self._look_up(host)
-        if self._allow_list.allows(host):
-            return addresses
-        return [address for address in addresses if self._allow_list.allows(address)]
+        resolved: dict[str, list[str]] = {}
+        policy = self._policy()
+        while names := [name for name in policy.names_to_resolve(port) if name not in resolved]:
+            resolved.update(zip(names, await asyncio.gather(*map(self._look_up_if_exists, names)), strict=True))
+            policy = self._policy()  # A member may have joined in the meantime.
+        allowed, refusals = [], []
+        for address in addresses:
+            try:
+                allowed.append(policy.check(host, address, port, resolved))
+            except DestinationRefused as refusal:
+                refusals.append(refusal)
+        if not allowed:
+            raise refusals[0]
+        return allowed
+
+    async def _look_up_if_exists(self, host: str) -> list[str]:
+        try:
+            return await self._look_up(host)
+        except (socket.gaierror, UnicodeError):
+            return []
 
     async def _look_up(self, host: str) -> list[str]:
         if host not in self._lookups:

@@ -21,8 +21,6 @@ from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path_error
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import (
-    HEALTH_CHECK_HEADER,
-    HEALTH_CHECK_REJECTED_MESSAGE,
     AnyResponse,
     HandlerResult,
     Request,
@@ -105,8 +103,6 @@ class Gateway:
         if "origin" in request.headers:
             # Otherwise any web page that a user visits could read and write a cluster on the user's machine.
             return text_response(BROWSER_REJECTED_MESSAGE, HTTPStatus.FORBIDDEN)
-        if HEALTH_CHECK_HEADER in request.headers and request.path.startswith("/v3"):
-            return text_response(HEALTH_CHECK_REJECTED_MESSAGE, HTTPStatus.FORBIDDEN)
         path = request.path
         if path.startswith("/v3beta/"):
             path = f"/v3/{path.removeprefix('/v3beta/')}"

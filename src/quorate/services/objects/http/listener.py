@@ -44,8 +44,6 @@ from msgspec.structs import replace
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import (
-    HEALTH_CHECK_HEADER,
-    HEALTH_CHECK_REJECTED_MESSAGE,
     DeferredResponse,
     HandlerResult,
     Request,
@@ -189,7 +187,7 @@ class HttpListener:
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
         self._last_options: CallOptions | None = None
         """The options of the previous POST, reused because the next usually has the same headers (see
-        `SimpleRequestParser`).
+        `SimpleRequestParser`). Only parsing is skipped: a check can also depend on the path or on a reloaded file.
         """
 
     async def start(self) -> None:
@@ -241,9 +239,9 @@ class HttpListener:
             if request.principal.is_observer:
                 raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
             if request.method == "POST" and not request.path.startswith(TASKS_PATH):
+                self._check_headers(request)
                 options = self._last_options
-                if options is None or request.headers is not options.headers or self._authenticate is not None:
-                    self._check_headers(request)
+                if options is None or request.headers is not options.headers:
                     options = self._last_options = CallOptions(request)
                 return self._reject_if_leaderless(request) or self._post(request, options)
             if self._cors is not None and is_preflight(request):
@@ -297,8 +295,6 @@ class HttpListener:
             raise RequestError(
                 "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
             )
-        if HEALTH_CHECK_HEADER in request.headers and request.path not in self._pages:
-            raise RequestError("unauthorized", HEALTH_CHECK_REJECTED_MESSAGE)
         if self._authenticate is not None and self._token_owner(request) is None and request.path not in self._pages:
             raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
         content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()

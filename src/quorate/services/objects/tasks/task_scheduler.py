@@ -25,6 +25,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.objects.protocol.messages import (
     UNKNOWN_TARGET,
     BatchResult,
@@ -124,6 +125,7 @@ class TaskScheduler:
         run_transaction: Callable[[str, bytes, bytes, Callable[[RequestResult], None]], None],
         delivery: TaskDelivery,
         settings: ObjectsConfig,
+        outbound_policy: Callable[[], OutboundPolicy],
     ) -> None:
         """`run_transaction` receives a transaction's name, its arguments, the task id and a callback for the result.
 
@@ -136,6 +138,7 @@ class TaskScheduler:
         self._run_transaction: Final = run_transaction
         self._delivery: Final = delivery
         self._settings: Final = settings
+        self._outbound_policy: Final = outbound_policy
         self._deliveries: Final = BackgroundTasks()
         self._transaction_start_ms: dict[bytes, int] = {}
         self._cursors: dict[int, bytes] = {}
@@ -230,8 +233,13 @@ class TaskScheduler:
             work_id = self._worker.register(partial(self._on_outbound_result, self._reset_count, key, task))
             has_key = any(name.lower() == "idempotency-key" for name, _ in spec.headers)
             headers = spec.headers if has_key else (*spec.headers, ("Idempotency-Key", task_id))
-            allow_list, secrets_dir = self._settings.outbound_allow_list, str(self._settings.secrets_dir or "")
-            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers, allow_list, secrets_dir))
+            policy = msgspec.structs.replace(
+                self._outbound_policy(),
+                allow_list=self._settings.outbound_allow_list,
+                allow_list_setting="objects.outbound_allow_list",
+            )
+            secrets_dir = str(self._settings.secrets_dir or "")
+            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers, policy, secrets_dir))
             return
         on_result = partial(self._on_call_result, self._reset_count, key, task)
         match [unquote(part) for part in spec.url.split("/")]:

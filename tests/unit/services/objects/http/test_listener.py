@@ -87,7 +87,6 @@ def raw_client(server: quorate.Server) -> RawHttpClient:
             421,
             "this node listens only on a loopback address",
         ),
-        ("POST", "/jar/a/put", '{"count":1}', {"quorate_health_check": "1"}, 401, "health checks may not"),
         ("POST", "/jar/a/put", '{"count":1}', {"idempotency_key": "7" * 256}, 400, "1 to 255 printable ASCII"),
         (
             "POST",

@@ -21,7 +21,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from quorate.common.runtime.steps import Steps
-from quorate.common.security.allow_list import AllowList
+from quorate.common.security.outbound_policy import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.api.blocking import Found
