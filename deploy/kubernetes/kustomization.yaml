@@ -7,6 +7,7 @@ resources:
   - services.yaml
   - statefulset.yaml
   - disruption-budget.yaml
+  - network-policy.yaml
 
 labels:
   - includeSelectors: true

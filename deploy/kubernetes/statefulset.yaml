@@ -62,6 +62,11 @@ spec:
             - {name: QUORATE_TLS_KEY, value: /etc/quorate/tls/node-$(POD_INDEX).key}
             - {name: QUORATE_TLS_CA, value: /etc/quorate/tls/ca.pem}
             - {name: QUORATE_TLS_CLIENT_CA, value: /etc/quorate/tls/ca.pem}
+            - {name: QUORATE_TLS_CRL, value: /etc/quorate/tls/crl.pem}
+            # Health checks and objects must not reach the cluster through its Service. See docs/operations/outbound.md.
+            - {name: SERVICE_HOST, value: quorate.$(POD_NAMESPACE).svc}
+            - name: QUORATE_OUTBOUND_DENY
+              value: $(SERVICE_HOST):2181,$(SERVICE_HOST):2379,$(SERVICE_HOST):8000,$(SERVICE_HOST):8500
             # Credentials for `kubectl exec POD -- quorate status`. A node's certificate cannot change the membership.
             - {name: QUORATE_CA, value: $(QUORATE_TLS_CA)}
             - {name: QUORATE_CERT, value: $(QUORATE_TLS_CERT)}

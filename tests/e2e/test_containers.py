@@ -12,6 +12,7 @@ import threading
 import uuid
 from functools import partial
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -40,7 +41,8 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
 
     def create(item: dict[str, object]) -> None:
         group = "api/v1" if item["apiVersion"] == "v1" else f"apis/{item['apiVersion']}"
-        api.call("POST", f"/{group}/namespaces/quorate/{str(item['kind']).lower()}s?fieldValidation=Strict", item)
+        resource = f"{item['kind']}s".lower().replace("policys", "policies")
+        api.call("POST", f"/{group}/namespaces/quorate/{resource}?fieldValidation=Strict", item)
 
     try:
         api.start()
@@ -63,6 +65,24 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
         create({**pod, "spec": pod_spec})
     finally:
         api.close()
+
+
+def test_network_policy_admits_the_documented_connections() -> None:
+    specs = {item["kind"]: item.get("spec") for item in render(MANIFESTS)}
+    policy, template = specs["NetworkPolicy"], specs["StatefulSet"]["template"]
+    nodes = {"matchLabels": template["metadata"]["labels"]}
+    assert policy["podSelector"] == nodes
+    sources = {
+        port["name"]: [
+            source
+            for rule in policy["ingress"]
+            if {"port": port["containerPort"]} in rule["ports"]
+            for source in rule["from"]
+        ]
+        for port in template["spec"]["containers"][0]["ports"]
+    }
+    assert sources["peer"] == [{"podSelector": nodes}] == sources["admin"][:1]
+    assert sources["etcd"] == sources["zookeeper"] == [{"namespaceSelector": {}}], "Kustomize must add no label"
 
 
 def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None:
@@ -97,6 +117,7 @@ def operate_pods(directory: Path) -> None:
         for index in (2, 1, 0):
             replace_pod(pods, index, acknowledged)
         renew_certificate(pods)
+        revoke_certificate(pods)
         replace_pod(pods, 1, acknowledged, loses_volume=True)
         add_node(pods, manifests, acknowledged)
 
@@ -156,6 +177,22 @@ def renew_certificate(pods: StatefulSet) -> None:
     issue_certificate(pods, 0)
     address, renewed = (pods.pods[0].address, 4181), Path("tls/node-0.pem").read_text()
     eventually(lambda: ssl.get_server_certificate(address) == renewed, "the new certificate is served", TIMEOUT_S, 0.5)
+
+
+def revoke_certificate(pods: StatefulSet) -> None:
+    shell("quorate certs client thief && quorate certs revoke client-thief && cp quorate-certs/crl.pem tls")
+    pods.update_secrets()
+    context = ssl.create_default_context(cafile="tls/ca.pem")
+    context.load_cert_chain("quorate-certs/client-thief.pem", "quorate-certs/client-thief.key")
+
+    def is_rejected() -> bool:
+        try:
+            urlopen("https://quorate-0.quorate-nodes.quorate.svc:2379/version", context=context).close()
+        except OSError:
+            return True
+        return False
+
+    eventually(is_rejected, "the revoked certificate is rejected", TIMEOUT_S, 0.5)
 
 
 def operate(pods: StatefulSet, command: str) -> bool:
