@@ -23,7 +23,7 @@ from tests.support.node.status_documents import group_status
 T = TypeVar("T")
 
 TICK_S = 0.05
-SESSION_TIMEOUTS = ZooKeeperConfig(min_session_timeout_ms=1_000)
+SETTINGS = ZooKeeperConfig(min_session_timeout_ms=1_000, four_letter_commands=("*",))
 
 
 class Node:
@@ -32,7 +32,7 @@ class Node:
     def __init__(self, cluster: Cluster, node_id: int, config: FrontendConfig) -> None:
         self.store = ZooKeeperStore()
         self.group = FakeGroup(cluster, node_id)
-        self.frontend = ZooKeeperFrontend(self.store, self.group, config, SESSION_TIMEOUTS)
+        self.frontend = ZooKeeperFrontend(self.store, self.group, config, SETTINGS)
         cluster.add_replica(self.group, self.store, self.frontend)
 
     @property

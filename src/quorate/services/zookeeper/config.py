@@ -47,10 +47,10 @@ class ZooKeeperConfig(ServiceConfig):
     """The users for SASL DIGEST-MD5: a file with `NAME PASSWORD` on each line, or a ZooKeeper server's JAAS file. It is
     reloaded when it changes.
     """
-    four_letter_commands: tuple[str, ...] = ("*",)
+    four_letter_commands: tuple[str, ...] = ("conf", "dirs", "envi", "gtmk", "hash", "mntr", "ruok", "wchs")
     """The four-letter commands that any client may run, or `*` for all (ZooKeeper's `4lw.commands.whitelist`). `srvr`
-    and `isro` are always allowed. Without `conf`, the `quorate` command cannot find the admin listener through the
-    ZooKeeper port.
+    and `isro` are always allowed. The default omits those that reveal znodes, sessions or clients, or change anything.
+    Without `conf`, the `quorate` command cannot find the admin listener through the ZooKeeper port.
     """
     reconfig_enabled: bool = False
     """Whether superusers may change the cluster's members with `reconfig` (ZooKeeper's `reconfigEnabled`). It also

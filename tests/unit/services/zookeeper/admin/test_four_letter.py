@@ -217,10 +217,15 @@ def test_stmk_waits_for_its_mask_and_gtmk_returns_it() -> None:
     on_simulated_loop(work)
 
 
-@pytest.mark.parametrize("allowed", [("*",), ("ruok",), ()])
+def test_commands_that_reveal_clients_or_change_anything_are_off_by_default() -> None:
+    off = {*FOUR_LETTER_COMMANDS} - {*ZooKeeperConfig().four_letter_commands, *four_letter.ALWAYS_ALLOWED}
+    assert off == {"cons", "dump", "stat", "wchc", "wchp", "crst", "srst", "stmk"}
+
+
+@pytest.mark.parametrize("allowed", [("*",), ("ruok",), (), ZooKeeperConfig().four_letter_commands])
 def test_allow_list_refuses_other_commands(allowed: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = replace(frontend_cluster.SESSION_TIMEOUTS, four_letter_commands=allowed)
-    monkeypatch.setattr(frontend_cluster, "SESSION_TIMEOUTS", settings)
+    settings = replace(frontend_cluster.SETTINGS, four_letter_commands=allowed)
+    monkeypatch.setattr(frontend_cluster, "SETTINGS", settings)
 
     async def work() -> None:
         async with Cluster() as cluster:

@@ -12,7 +12,7 @@ from quorate.net.wire.zookeeper.jute import pack_buffer
 from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server.connection import ConnectionState
-from tests.support.zookeeper.frontend_cluster import SESSION_TIMEOUTS, Cluster, on_simulated_loop
+from tests.support.zookeeper.frontend_cluster import SETTINGS, Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
 EXISTS_ROOT = PathAndWatch(b"/", False).encode()
@@ -28,7 +28,7 @@ async def ping(raw: RawClient) -> None:
 
 @pytest.mark.parametrize(
     ("requested_ms", "granted_ms"),
-    [(1, SESSION_TIMEOUTS.min_session_timeout_ms), (5_000, 5_000), (10**9, SESSION_TIMEOUTS.max_session_timeout_ms)],
+    [(1, SETTINGS.min_session_timeout_ms), (5_000, 5_000), (10**9, SETTINGS.max_session_timeout_ms)],
 )
 def test_the_timeout_is_negotiated(requested_ms: int, granted_ms: int) -> None:
     async def work() -> None:
