@@ -31,6 +31,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from operator import attrgetter
 from pathlib import Path
 
 import msgspec
@@ -50,7 +51,7 @@ from harness.cluster import (
     wait_idle,
     zookeeper_mode,
 )
-from harness.consul_cluster import call, consul_mode
+from harness.consul_cluster import MANAGEMENT_TOKEN, call, consul_mode, grant
 from harness.etcd_cluster import TXN, UnaryClient, etcd_mode
 from harness.helper_process import HelperProcess, sigint_blocked
 from harness.report import memory_mib
@@ -58,6 +59,7 @@ from leader_stability import NodeSample, leaders_agreed, sample_node
 from loadgen.bystander import BystanderResult, connect
 from objects import objects_mode
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.services.consul.store.acl_rows import ANONYMOUS_ID
 
 KEYS = 100_000
 KEYS_PER_TXN = 125
@@ -78,6 +80,7 @@ class Limits(msgspec.Struct, frozen=True):
     """The maximum latency, event loop stall and memory growth that an attack may cause."""
 
     attacked_ms: float = 500.0
+    attacked_p99_ms: float = 100.0
     other_ms: float = 100.0
     loop_ms: float = 100.0
     memory_mib: float = 768.0
@@ -117,6 +120,7 @@ class AttackResult(msgspec.Struct):
             "a node is unresponsive": None in self.loops_ms and not self.ended,
             "loop stalled": max(stall_ms or 0.0 for stall_ms in self.loops_ms) > LIMITS.loop_ms,
             "latency at the attacked node": max(self.attacked.latencies_ms) > LIMITS.attacked_ms,
+            "p99 at the attacked node": percentile(self.attacked, 99) > LIMITS.attacked_p99_ms,
             "latency at another node": max(self.other.latencies_ms) > LIMITS.other_ms,
             "memory": max(self.memory_mib) > LIMITS.memory_mib + self.stored_mib,
         }
@@ -129,7 +133,7 @@ class AttackResult(msgspec.Struct):
 # --- Cluster setup ---------------------------------------------------------------------------------
 
 
-def populate(service: str, endpoint: str, directory: Path) -> None:
+def populate(service: str, acls: bool, endpoint: str, directory: Path) -> None:
     """Load the initial data, building the load generator in `directory`. Raise `BenchmarkError` on failure."""
     if service == "zookeeper":
         load = ZkLoadGenerator(directory).run(
@@ -151,9 +155,13 @@ def populate(service: str, endpoint: str, directory: Path) -> None:
                 objects.run(fill_some, first, OBJECTS_PER_TRANSACTION)
         return
     if service == "consul":
+        if acls:
+            rules = {"key_prefix": {"key/": {"policy": "read"}, "bystander/": {"policy": "write"}}}
+            grant(endpoint, "bystanders", rules, f"acl/token/{ANONYMOUS_ID}")
         operation = {"Verb": "set", "Value": base64.b64encode(VALUE).decode()}
         for first in range(0, KEYS, KEYS_PER_TXN):
-            call(endpoint, "txn", [{"KV": operation | {"Key": f"key/{first + i:06}"}} for i in range(KEYS_PER_TXN)])
+            operations = [{"KV": operation | {"Key": f"key/{first + i:06}"}} for i in range(KEYS_PER_TXN)]
+            call(endpoint, "txn", operations, MANAGEMENT_TOKEN)
         return
     txns = []
     for first in range(0, KEYS, KEYS_PER_TXN):
@@ -304,9 +312,10 @@ def monitor(meters: Sequence[ResourceMeter], seconds: float) -> None:
 class PopulatedCluster:
     """A three-node cluster with 100,000 keys that can be reset to that initial data before each attack."""
 
-    def __init__(self, service: str, tls: bool, directory: Path) -> None:
+    def __init__(self, service: str, tls: bool, acls: bool, directory: Path) -> None:
         self._service = service
-        self._directory = directory / f"{service}{'-tls' if tls else ''}"
+        self._acls = acls
+        self._directory = directory / f"{service}{'-tls' if tls else ''}{'-acls' if acls else ''}"
         self._backup_dir = self._directory.with_suffix(".kept")
         certificates = directory / "certificates"
         if tls:
@@ -314,6 +323,8 @@ class PopulatedCluster:
         settings = f'[tls.{service}]\ncert = "{certificates}/node-0.pem"\nkey = "{certificates}/node-0.key"\n'
         if not tls:
             settings = f'[objects]\ncode = "{OBJECTS_CODE}"\n' if service == "objects" else ""
+        if acls:
+            settings = f'[consul]\nacl_enabled = true\nacl_management_token = "{MANAGEMENT_TOKEN}"\n'
         get_mode = {"etcd": etcd_mode, "zookeeper": zookeeper_mode, "objects": objects_mode, "consul": consul_mode}[
             service
         ]
@@ -324,7 +335,7 @@ class PopulatedCluster:
             self.nodes.__enter__()
         try:
             leader = next(endpoint for endpoint, role in self.nodes.modes().items() if role == "leader")
-            populate(self._service, leader, self._directory)
+            populate(self._service, self._acls, leader, self._directory)
             wait_idle()
         except BaseException:
             self.__exit__()
@@ -356,9 +367,13 @@ class PopulatedCluster:
 # --- Output ----------------------------------------------------------------------------------------
 
 
-def format_latencies(record: BystanderResult) -> str:
+def percentile(record: BystanderResult, percent: int) -> float:
     waits = sorted(record.latencies_ms)
-    return " / ".join(f"{wait:,.0f}" for wait in (waits[len(waits) // 2], waits[len(waits) * 99 // 100], waits[-1]))
+    return waits[min(len(waits) * percent // 100, len(waits) - 1)]
+
+
+def format_latencies(record: BystanderResult) -> str:
+    return " / ".join(f"{percentile(record, percent):,.0f}" for percent in (50, 99, 100))
 
 
 def format_row(result: AttackResult) -> list[str]:
@@ -421,8 +436,8 @@ def main() -> int:
     parent = arguments.data or (TMPFS_DIR if TMPFS_DIR.is_dir() else None)
     with tempfile.TemporaryDirectory(prefix="bench-hostile-", dir=parent) as directory:
         try:
-            for (service, tls), group in itertools.groupby(attacks, lambda attack: (attack.service, attack.tls)):
-                with PopulatedCluster(service, tls, Path(directory)) as cluster:
+            for (service, tls, acls), group in itertools.groupby(attacks, attrgetter("service", "tls", "acls")):
+                with PopulatedCluster(service, tls, acls, Path(directory)) as cluster:
                     for attack in group:
                         cluster.restart()
                         try:

@@ -18,6 +18,8 @@ class Attack:
     run: Callable[[AttackTarget], None]
     tls: bool = False
     """Whether client connections use TLS."""
+    acls: bool = False
+    """Whether Consul's ACLs deny by default. The anonymous token then has access only to the bystanders' keys."""
 
     @property
     def name(self) -> str:
@@ -31,4 +33,5 @@ ATTACKS = (
     *(Attack("zookeeper", run) for run in (*zookeeper.ATTACKS, *connections.ATTACKS)),
     *(Attack("objects", run) for run in (etcd.nothing, *objects.ATTACKS, *admin.ATTACKS, *connections.ATTACKS[::3])),
     *(Attack("consul", run) for run in (etcd.nothing, *consul.ATTACKS)),
+    *(Attack("consul", run, acls=True) for run in consul.ACL_ATTACKS),
 )

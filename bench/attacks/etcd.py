@@ -188,6 +188,13 @@ def compactions_under_reads(target: AttackTarget) -> None:
             send_requests(target, COMPACT, [pb.CompactionRequest(revision=revision)])
 
 
+def transactions_of_empty_operations(target: AttackTarget) -> None:
+    """Run 4 concurrent transactions of 750,000 empty operations, which should be refused."""
+    request = pb.TxnRequest.FromString(b"\x12\0" * 750_000)
+    target.wait_for_start()
+    send_requests(target, TXN, repeat(request), 4)
+
+
 ATTACKS = (
     nothing,
     sorted_ranges_in_txn,
@@ -201,6 +208,7 @@ ATTACKS = (
     lease_with_all_keys,
     many_leases,
     nested_transactions,
+    transactions_of_empty_operations,
     small_operations,
     small_transactions,
     largest_puts,

@@ -12,6 +12,7 @@ import uvloop
 from attacks.connections import raise_fd_limit
 from attacks.target import AttackTarget
 
+_CHUNKED = -1
 RECONNECT_DELAY_S = 0.1
 """The delay before reconnecting after a connection was lost or refused."""
 
@@ -26,8 +27,8 @@ def post(path: str, arguments: dict[str, Any]) -> bytes:
     return f"{head}\r\n\r\n".encode() + body
 
 
-def put(path: str, body: bytes) -> bytes:
-    return f"PUT {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
+def put(path: str, body: bytes, headers: str = "") -> bytes:
+    return f"PUT {path} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
 class _RequestLoop(asyncio.Protocol):
@@ -49,9 +50,12 @@ class _RequestLoop(asyncio.Protocol):
         if not self._response_size:
             head, separator, _ = self._buffer.partition(b"\r\n\r\n")
             length = head.lower().partition(b"content-length:")[2].partition(b"\r\n")[0]
-            if not separator or not length:
+            if not separator:
                 return
-            self._response_size = len(head) + len(separator) + int(length)
+            self._response_size = len(head) + len(separator) + int(length) if length else _CHUNKED
+        if self._response_size == _CHUNKED and not self._buffer.endswith(b"\r\n0\r\n\r\n"):
+            del self._buffer[12:-200]  # Keep only the status and the end.
+            return
         if len(self._buffer) >= self._response_size:
             response = bytes(self._buffer)
             self._buffer.clear()

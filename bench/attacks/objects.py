@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import urllib.request
 from itertools import count
 
 from attacks.connections import ConnectionSet
@@ -67,6 +68,14 @@ def largest_states(target: AttackTarget) -> None:
     run_clients(target, 8, lambda number: constant_request(post(f"/thing/{number}/fill", {"size": 1_000_000}))(number))
 
 
+def lists_of_large_states(target: AttackTarget) -> None:
+    """List 200 objects with 1 MB of state each, from 8 clients."""
+    for number in range(200):
+        url, headers = f"http://{target.endpoint}/thing/large{number}/fill", {"Content-Type": "application/json"}
+        urllib.request.urlopen(urllib.request.Request(url, b'{"size": 1000000}', headers)).close()
+    run_clients(target, 8, constant_request(get(f"{FIRST_PAGE}&after=large")))
+
+
 def methods_without_end(target: AttackTarget) -> None:
     """Call a method that never returns, from 8 clients."""
     run_clients(target, 8, lambda number: constant_request(post(f"/thing/{number}/hang", {}))(number))
@@ -100,6 +109,7 @@ ATTACKS = (
     endless_heads,
     largest_arguments,
     largest_states,
+    lists_of_large_states,
     methods_without_end,
     transactions_that_fight,
     largest_transactions,

@@ -6,6 +6,7 @@ import itertools
 import threading
 from collections.abc import Callable
 
+from attacks.connections import raise_fd_limit
 from attacks.target import AttackTarget
 from attacks.zookeeper_session import RawSession, encode_request
 from quorate.net.wire.zookeeper.protocol import (
@@ -259,6 +260,20 @@ def small_multis(target: AttackTarget) -> None:
     pipeline_writes(target, encode_request(Op.MULTI, pack_multi((SetData(b"/small", b""),) * 50)))
 
 
+def watchers_of_large_multis(target: AttackTarget) -> None:
+    """Create and delete 1,000 znodes per multi under the recursive watches of 900 sessions that never read."""
+    raise_fd_limit()
+    session, items = RawSession(target), create_ops(b"/m")[:1_000]
+    session.call(Op.CREATE, Create(b"/m", b"").encode())
+    watchers = [RawSession(target, f"127.0.1.{1 + number % 100}") for number in range(900)]
+    for watcher in watchers:
+        watcher.call(Op.ADD_WATCH, PathAndMode(b"/m", 1).encode())
+    target.wait_for_start()
+    while True:
+        session.call(Op.MULTI, pack_multi(items))
+        session.call(Op.MULTI, pack_multi(delete_ops(items)))
+
+
 ATTACKS = (
     nothing,
     multi_read_of_one_znode,
@@ -278,4 +293,5 @@ ATTACKS = (
     writes_in_halves,
     small_writes,
     small_multis,
+    watchers_of_large_multis,
 )

@@ -22,14 +22,22 @@ from harness.cluster import (
 )
 
 MAX_CONNECTIONS = 100_000
+MANAGEMENT_TOKEN = "11111111-2222-3333-4444-555555555555"
+"""The secret that benchmarks configure if they enable ACLs."""
 
 
-def call(endpoint: str, path: str, body: object = None) -> Any:
+def call(endpoint: str, path: str, body: object = None, token: str = "") -> Any:
     """Send a GET to a path under /v1/, or a PUT if there is a body, and return the JSON response."""
     method, data = ("GET", None) if body is None else ("PUT", json.dumps(body).encode())
-    request = urllib.request.Request(f"http://{endpoint}/v1/{path}", data, method=method)
+    request = urllib.request.Request(f"http://{endpoint}/v1/{path}", data, {"X-Consul-Token": token}, method=method)
     with urllib.request.urlopen(request, timeout=10) as response:
         return json.loads(response.read() or b"null")
+
+
+def grant(endpoint: str, name: str, rules: object, token_path: str = "acl/token") -> str:
+    """Create a policy with these rules, give it to a new token or the one at `token_path`, and return its secret."""
+    call(endpoint, "acl/policy", {"Name": name, "Rules": json.dumps(rules)}, MANAGEMENT_TOKEN)
+    return str(call(endpoint, token_path, {"Policies": [{"Name": name}]}, MANAGEMENT_TOKEN)["SecretID"])
 
 
 def consul_mode(endpoint: str) -> str | None:

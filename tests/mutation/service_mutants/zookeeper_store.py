@@ -144,8 +144,8 @@ MUTANTS: Final = (
         (
             Change(
                 _STORE,
-                "*ephemeral_events(self.tree, sorted(paths))",
-                "*ephemeral_events(self.tree, [])",
+                "ephemeral_events(self.tree, sorted(paths))",
+                "ephemeral_events(self.tree, [])",
             ),
         ),
     ),

@@ -37,6 +37,7 @@ class Table:
         "chunk_rows",
         "key_bytes",
         "observer",
+        "read_bytes",
         "size_bytes",
     )
 
@@ -55,6 +56,8 @@ class Table:
         """The total size of the rows' data, excluding keys."""
         self.key_bytes = 0
         """The total size of the keys."""
+        self.read_bytes = 0
+        """The total size of the data that `get` has returned. Its growth measures the work of decoding rows."""
         self.observer: Callable[[bytes, bytes | None, bytes | None], None] | None = None
         """Receives the key, the old data and the new data of each `put` and `delete`. It must not use the table."""
 
@@ -62,7 +65,10 @@ class Table:
         return len(self._keys)
 
     def get(self, key: bytes) -> Row | None:
-        return self._buckets[crc32(key) % BUCKET_COUNT].get(key)
+        row = self._buckets[crc32(key) % BUCKET_COUNT].get(key)
+        if row is not None:
+            self.read_bytes += len(row[1])
+        return row
 
     def keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Return the first `limit` keys in [start, end). If `end` is None, the range has no upper bound."""

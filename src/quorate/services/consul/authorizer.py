@@ -13,6 +13,9 @@ Access: TypeAlias = Literal["read", "list", "write"]
 class Authorizer:
     """The permissions of one caller. This base class allows everything, as when ACLs are disabled."""
 
+    is_read_only = False
+    """Whether the caller has write access to nothing at all."""
+
     def allows(self, resource: Resource, name: str, access: Access) -> bool:
         """Return whether the caller has `access` to the named resource. `operator` and `acl` have the name ""."""
         return True

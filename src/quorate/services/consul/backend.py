@@ -20,7 +20,7 @@ from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
 from quorate.common.runtime.scheduler import Priority
-from quorate.common.runtime.steps import Steps
+from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.services.api import (
     ConsistencyLevel,
@@ -153,7 +153,9 @@ class Backend:
 
     # --- Writes --------------------------------------------------------------------------------
 
-    async def submit(self, command: Command, *, term: int | None = None, flow: Hashable = None) -> Any:
+    async def submit(
+        self, command: Command, *, term: int | None = None, flow: Hashable = None, cost: Cost | None = None
+    ) -> Any:
         """Replicate a command and return its result. The store is then readable. See `propose` for the arguments.
 
         Raises:
@@ -161,7 +163,7 @@ class Backend:
             ConsulError: The command was rejected, or its result is a `Failure`.
         """
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        self.propose(command, lambda result: None if future.done() else future.set_result(result), term, flow)
+        self.propose(command, lambda result: None if future.done() else future.set_result(result), term, flow, cost)
         result = await future
         await self.readable()
         if isinstance(result, ConsulError):
@@ -259,6 +261,20 @@ class Backend:
         self.when_current(lambda is_current: None if future.done() else future.set_result(is_current))
         if not await future:
             raise ConsulError(500, NO_LEADER)
+        await self.pace()
+
+    async def pace(self, flow: Hashable = None, work: int = 0) -> None:
+        """Wait until a coroutine may do its next piece of work, and the store is readable.
+
+        Coroutines run outside the scheduler, and one read index can resume thousands of them. A piece that may take
+        more than a millisecond must state its estimated `work`. Callers with the same `flow` share their turns.
+        """
+        scheduler = self.config.scheduler
+        await self.readable()
+        if work:
+            await scheduler.turn(Priority.BULK, (self, flow), work)
+        elif not scheduler.has_time():
+            await scheduler.turn(Priority.FOREGROUND, (self, flow), TURN_WORK)
         await self.readable()
 
     async def readable(self) -> None:
@@ -278,8 +294,9 @@ class Backend:
 
     def when_readable(self, callback: Callable[[], None]) -> None:
         """Call `callback` when it may read the store, which is usually at once."""
-        if self.store.is_applying:
+        if self.store.is_applying or not self.config.scheduler.has_time():
             self._ready.append(callback)
+            self.resume_reads()
         else:
             callback()
 

@@ -7,6 +7,7 @@ semaphore acquires the key PREFIX/SESSION, even while it waits, and the key PREF
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import Counter
 from itertools import islice
 from typing import Final
@@ -47,7 +48,7 @@ from quorate.services.consul.errors import ConsulError, OutcomeUnknownError
 from quorate.services.consul.store import catalog_rows, kv_rows, sessions
 from quorate.services.consul.store.kv import DeleteKey, SetKey
 from quorate.services.consul.store.kv_rows import ENTRIES
-from quorate.services.consul.store.state import Command, prefix_end
+from quorate.services.consul.store.state import READ_BYTES_PER_WORK, Command, prefix_end
 
 MAX_OUTPUT_CHARS: Final = 300
 MAX_DETAILS_PER_INSTANCE: Final = 20
@@ -70,14 +71,16 @@ class ConsulBrowser:
         self._backend = backend
         self._store = backend.store
         self._work = 0
+        self._read_bytes = self._store.table.read_bytes
 
     async def _pace(self, work: int = 0) -> None:
         """Let other tasks run if a step's worth of work is done, and wait until the store is readable."""
-        self._work += work
+        self._work += work + max(0, self._store.table.read_bytes - self._read_bytes) // READ_BYTES_PER_WORK
         if self._work >= STEP_ITEMS:
             self._work = 0
             await self._backend.config.scheduler.turn(Priority.BACKGROUND, self._store)
         await self._backend.readable()
+        self._read_bytes = self._store.table.read_bytes
 
     async def _submit(self, command: Command, conflict: str | None = None) -> str | None:
         """Replicate a command. Return None, the reason for its rejection, or `conflict` if its condition was false."""
@@ -223,48 +226,41 @@ class ConsulBrowser:
         """The rank and row key of each service's least healthy instances."""
         await self._pace()
         for key in (key for _, _, key in self._store.scan(catalog_rows.SERVICES_BY_NAME)):
-            if (instance := self._instance(key)) is not None:
-                name = names.setdefault(catalog_rows.fold_case(instance.service.name), instance.service.name)
-                status = catalog_rows.worst_status(instance.checks)
+            if (described := await self._describe(key, with_output)) is not None:
+                name = names.setdefault(catalog_rows.fold_case(described[0]), described[0])
+                status = described[1].status
                 counts.setdefault(name, Counter())[status] += 1
                 candidates = [*worst.get(name, ()), (_WORST_FIRST.index(status), key)]
                 worst[name] = sorted(candidates)[:MAX_INSTANCES_PER_SERVICE]
-            await self._pace(ITEM_WORK)
         views = []
         for name in sorted(worst, key=lambda name: worst[name][0][0])[:MAX_SERVICES]:
-            instances = filter(None, (self._instance(key) for _, key in worst[name]))
-            views.append(ServiceView(name, [_describe(each, with_output) for each in instances], dict(counts[name])))
-            await self._pace(ITEM_WORK * len(worst[name]))
+            instances = [each[1] for _, key in worst[name] if (each := await self._describe(key, with_output))]
+            views.append(ServiceView(name, instances, dict(counts[name])))
         return CatalogOverview(views, len(worst))
 
-    def _instance(self, key: bytes) -> catalog_rows.Instance | None:
-        table = self._store.table
-        if (row := table.get(key)) is None:
+    async def _describe(self, key: bytes, with_output: bool) -> tuple[str, InstanceView] | None:
+        """Return the service name and the view of an instance, or None if it no longer exists."""
+        await self._pace(ITEM_WORK)
+        if (row := self._store.get(key)) is None:
             return None
         service = catalog_rows.decode_service(row[1])
-        node = catalog_rows.get_node(table, service.node)
+        node = catalog_rows.get_node(self._store, service.node)
         assert node is not None
-        checks = [check for own in ("", service.id) for check in catalog_rows.checks_of_service(table, node.name, own)]
-        return catalog_rows.Instance(node, service, checks)
+        address = service.address or node.address
+        if service.port:
+            address = f"[{address}]:{service.port}" if ":" in address else f"{address}:{service.port}"
+        checks: list[CheckView] = []
+        for owner in ("", service.id):
+            for check in catalog_rows.scan_checks(self._store, node.name, owner):
+                output = check.output[:MAX_OUTPUT_CHARS] if with_output else ""
+                view = CheckView(check.name or check.id, catalog_rows.worst_status([check]), output)
+                insort(checks, view, key=lambda each: _WORST_FIRST.index(each.status))
+                del checks[MAX_DETAILS_PER_INSTANCE:]
+                await self._pace(4)
+        tags = list(service.tags[:MAX_DETAILS_PER_INSTANCE])
+        status = checks[0].status if checks else catalog_rows.PASSING
+        return service.name, InstanceView(service.id, node.name, address, tags, status, checks)
 
 
 def _describe_lock(claim: ClaimView) -> WaitQueueView:
     return WaitQueueView("lock", claim.path, claim.path, [claim], holders=1, length=1)
-
-
-def _describe(instance: catalog_rows.Instance, with_output: bool) -> InstanceView:
-    node, service, checks = instance
-    address = service.address or node.address
-    if service.port:
-        address = f"[{address}]:{service.port}" if ":" in address else f"{address}:{service.port}"
-    views = [
-        CheckView(
-            check.name or check.id,
-            catalog_rows.worst_status([check]),
-            check.output[:MAX_OUTPUT_CHARS] if with_output else "",
-        )
-        for check in checks
-    ]
-    views.sort(key=lambda view: _WORST_FIRST.index(view.status))
-    tags, status = list(service.tags[:MAX_DETAILS_PER_INSTANCE]), catalog_rows.worst_status(checks)
-    return InstanceView(service.id, node.name, address, tags, status, views[:MAX_DETAILS_PER_INSTANCE])

@@ -10,16 +10,17 @@
 An expression is checked against the *schema* of the endpoint's items before any item is seen, so a misspelled selector
 is an error even if the list is empty. A selector that passes through a list matches if any element does.
 
-The cost is bounded by the length of the expression, the number of its terms, and the size of its regular expressions.
-These run on RE2, which has the syntax that Consul accepts and needs time linear in the input. Python's `re` would let
-one request stall the node for hours.
+Compiling a filter and testing one item each take at most a few milliseconds, so that they can be steps of a job.
+Regular expressions run on RE2, which has the syntax that Consul accepts and needs time linear in the input. Python's
+`re` would let one request stall the node for hours.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
@@ -28,8 +29,16 @@ MAX_TERMS: Final = 64
 """This counts matches, negations and parentheses, so it also bounds the depth of recursion."""
 MAX_REGEX_INSTRUCTIONS: Final = 1000
 """The total size of the compiled regular expressions of one filter."""
-MAX_REGEX_WORK: Final = 2_000_000
-"""The limit, for one item, on the bytes searched times the instructions. At worst, that takes about 25 ms."""
+MAX_REGEX_COMPLEXITY: Final = 1200
+"""The limit for `_complexity`, summed over one filter. RE2 checks a program's size only after it has expanded the
+pattern, which takes 400 ms for 4 KB of Unicode classes.
+"""
+MAX_ITEM_WORK: Final = 1_000_000
+"""The work of testing one item, where a unit is one byte times one instruction. At worst, that takes about 10 ms."""
+_ELEMENT_WORK: Final = 25
+"""The work of visiting one element of a list."""
+_SEARCH_WORK: Final = 200
+"""The fixed work of calling RE2."""
 
 Predicate: TypeAlias = Callable[[Any], bool]
 Schema: TypeAlias = type | list["Schema"] | Mapping[str, "Schema"]
@@ -110,6 +119,8 @@ _TOKEN: Final = re.compile(
     r"""[ \t\r\n]*(==|!=|[().\[\]]|"(?:[^"\\]|\\.)*"|`[^`]*`|[A-Za-z]\w*|-?(?:0|[1-9]\d*)(?:\.\d+)?(?![\w.]))""",
     re.ASCII,
 )
+_COSTLY_SYNTAX: Final = re.compile(r"(\\[pP])|\\x\{|\\.|\{(?:[0-9]+,)?([0-9]+),?\}|([?*+])", re.DOTALL)
+"""Matches a Unicode class, another escape sequence, the upper bound of a repetition, or a quantifier."""
 _OPERATOR_NAMES: Final = MappingProxyType(
     {
         "==": ("Equal", "Not Equal"),
@@ -132,7 +143,7 @@ def compile_filter(expression: str, schema: Schema) -> Predicate:
 
     Raises:
         FilterError: The expression is malformed, exceeds a limit, or does not fit `schema`. The returned function
-            raises it for an item that is too large for the regular expressions.
+            raises it for an item that is too large for the expression.
     """
     if len(expression) > MAX_LENGTH:
         raise FilterError(f"the expression has {len(expression)} characters, and the limit is {MAX_LENGTH}")
@@ -141,7 +152,7 @@ def compile_filter(expression: str, schema: Schema) -> Predicate:
     parser.expect("")
 
     def matches(item: Any) -> bool:
-        parser.regex_work = 0
+        parser.item_work = 0
         return predicate(item)
 
     return matches
@@ -167,8 +178,14 @@ class _Parser:
         self._schema = schema
         self._terms = 0
         self._regex_instructions = 0
-        self.regex_work = 0
-        """The work of the regular expressions on the item that is being tested."""
+        self._regex_complexity = 0
+        self.item_work = 0
+        """The work that was spent on the item that is being tested."""
+
+    def _charge(self, work: int) -> None:
+        self.item_work += work
+        if self.item_work > MAX_ITEM_WORK:
+            raise FilterError("an item is too large for this expression; use fewer terms or simpler patterns")
 
     def _accept(self, token: str) -> bool:
         if self._tokens[-1] != token:
@@ -277,8 +294,7 @@ class _Parser:
                     raise FilterError(f'Invalid match operator "{name}" for selector "{selector}"')
                 return (lambda field: not test(field)) if is_negated else test
             if isinstance(schema, list):
-                element = descend(schema[0], rest)
-                return lambda elements: any(map(element, elements or ()))
+                return partial(self._matches_any, descend(schema[0], rest))
             key = rest[0]
             if isinstance(schema, type) or not (ANY_KEY in schema or key in schema):
                 raise FilterError(f'Selector "{selector}" is not valid')
@@ -290,13 +306,21 @@ class _Parser:
 
         return descend(self._schema, path)
 
+    def _matches_any(self, test: Predicate, elements: Collection[Any] | None) -> bool:
+        self._charge(_ELEMENT_WORK * len(elements or ()))
+        return any(map(test, elements or ()))
+
+    def _contains(self, value: str, field: Collection[str]) -> bool:
+        self._charge(len(field) // 4 if isinstance(field, str) else len(field))
+        return value in field
+
     def _test(self, schema: Schema, selector: str, operator: str, value: str) -> Predicate | None:
         """Return the test of a field, which is None in an item that omits it, or None if the operator does not fit."""
         is_map = isinstance(schema, Mapping) and ANY_KEY in schema
         if operator == "empty" and (is_map or isinstance(schema, list)):
             return lambda field: not field
         if operator == "in" and (is_map or schema in (str, [str])):
-            return lambda field: value in (field or ("" if schema is str else ()))
+            return lambda field: self._contains(value, field or ("" if schema is str else ()))
         if operator == "matches" and schema is str:
             return self._regex_test(value)
         if operator == "==" and isinstance(schema, type):
@@ -305,23 +329,49 @@ class _Parser:
         return None
 
     def _regex_test(self, pattern: str) -> Predicate:
-        regex = compile_regex(pattern)
-        self._regex_instructions += regex.programsize
+        self._regex_complexity += _complexity(pattern)
+        regex = _compile_regex(pattern, self._regex_complexity)
+        size = regex.programsize
+        self._regex_instructions += size
         if self._regex_instructions > MAX_REGEX_INSTRUCTIONS:
             raise FilterError(f"the regular expressions need more than {MAX_REGEX_INSTRUCTIONS} instructions")
 
         def test(field: str | None) -> bool:
             text = (field or "").encode(errors="replace")
-            self.regex_work += (len(text) + 1) * regex.programsize
-            if self.regex_work > MAX_REGEX_WORK:
-                raise FilterError("an item is too large for these regular expressions; use simpler ones")
+            self._charge(_SEARCH_WORK + len(text) * size)
             return regex.search(text) is not None
 
         return test
 
 
-def compile_regex(pattern: str) -> Any:
-    """Compile a client's pattern for bytes with RE2, which has Go's syntax and needs linear time."""
+def compile_pattern(pattern: str) -> Callable[[str], bool]:
+    """Return a function that tells whether a text contains a match of a client's regular expression.
+
+    Raises:
+        FilterError: The pattern is malformed or too large. The returned function raises it if a text is too long.
+    """
+    regex = _compile_regex(pattern, _complexity(pattern))
+    max_bytes = MAX_ITEM_WORK // regex.programsize
+
+    def search(text: str) -> bool:
+        if len(data := text.encode()) > max_bytes:
+            raise FilterError(f"a text of {len(data)} bytes is too long for this pattern; use a simpler one")
+        return regex.search(data) is not None
+
+    return search
+
+
+def _complexity(pattern: str) -> int:
+    """Estimate the time that compiling a pattern takes, in units of about four microseconds."""
+    return sum(
+        100 if unicode_class else int(repetitions[:9] or len(quantifier))
+        for unicode_class, repetitions, quantifier in _COSTLY_SYNTAX.findall(pattern)
+    )
+
+
+def _compile_regex(pattern: str, total_complexity: int) -> Any:
+    if total_complexity > MAX_REGEX_COMPLEXITY:
+        raise FilterError("the regular expressions are too large; use fewer repetitions and Unicode classes")
     import re2
 
     options = re2.Options()

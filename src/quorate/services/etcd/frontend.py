@@ -42,7 +42,7 @@ from quorate.services.etcd.rpc.auth_interceptor import AuthInterceptor
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
 from quorate.services.etcd.rpc.cluster import ClusterServer
 from quorate.services.etcd.rpc.health import HealthWatchStream, check_health
-from quorate.services.etcd.rpc.kv import KvServer
+from quorate.services.etcd.rpc.kv import KvServer, limit_txn_size
 from quorate.services.etcd.rpc.lock_election import LockElectionServer
 from quorate.services.etcd.rpc.maintenance import ETCD_VERSION, MaintenanceServer
 from quorate.services.etcd.rpc.member_info import MemberDirectory
@@ -229,6 +229,7 @@ class EtcdFrontend:
             },
         }
         methods = with_audit(methods, self._config.audit, self._authenticator.principal, auth_interceptor.principal)
+        methods = limit_txn_size(methods, self._options.max_txn_ops)
         elections = LockElectionServer(methods).methods()
         methods = {
             **methods,

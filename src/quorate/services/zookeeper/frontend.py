@@ -90,6 +90,7 @@ class ZooKeeperFrontend:
         auth_policy = AuthPolicy(settings, find_password, group.random)
         self.context: ServerContext[Connection] = ServerContext(store, group, config, auth_policy)
         self.watches = self.context.watches
+        store.delivery_estimator = self.watches.delivery_estimator
         self.counters = self.context.counters
         self.scheduler = ConnectionScheduler(store, config.scheduler, self._submit_pending)
         self.connections = ConnectionRegistry(self.context)

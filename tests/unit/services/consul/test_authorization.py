@@ -284,7 +284,7 @@ def test_requests_from_other_sites_are_refused(node: Fixture) -> None:
 
 
 def test_body_with_many_items_is_refused_before_it_is_decoded(node: Fixture) -> None:
-    reply = node.cluster.put("/v1/agent/service/register", {"Name": "a\\", "Checks": [{}] * 6_000})
+    reply = node.cluster.put("/v1/agent/service/register", {"Name": "a\\", "Checks": [{}] * 6_000}, headers=ROOT)
     assert reply.status == 400 and "more than 10000 items" in reply.text
     assert node.cluster.put("/v1/session/create", {"Name": '",{' * 20_000}, headers=ROOT).status == 200
 

@@ -10,7 +10,9 @@ or node must therefore also pass the rules with letter case ignored. Otherwise a
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from types import MappingProxyType
 from typing import Final, get_args
 
@@ -39,18 +41,21 @@ class _RuleIndex:
             ranks = self._prefixes if rule.is_prefix else self._exact
             ranks[rule.name] = max(ranks.get(rule.name, 0), _RANKS[rule.access])
         self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
+        self._exceptions: dict[Access, list[str]] = {}
+        """The sorted names of the rules that do not grant an access. They are collected on first use."""
+        self.is_read_only = _WRITE not in (default_rank, *self._exact.values(), *self._prefixes.values())
 
     def allows(self, name: str, access: Access) -> bool:
         return _RANKS[access] <= (self._exact.get(name) or self._prefix_rank(name)) < _DENY
 
     def allows_prefix(self, prefix: str, access: Access) -> bool:
         needed = _RANKS[access]
-        return needed <= self._prefix_rank(prefix) < _DENY and all(
-            needed <= rank < _DENY
-            for ranks in (self._exact, self._prefixes)
-            for name, rank in ranks.items()
-            if name.startswith(prefix)
-        )
+        if (names := self._exceptions.get(access)) is None:
+            rules = chain(self._exact.items(), self._prefixes.items())
+            names = self._exceptions[access] = sorted(name for name, rank in rules if not needed <= rank < _DENY)
+        position = bisect_left(names, prefix)
+        has_exception = position < len(names) and names[position].startswith(prefix)
+        return needed <= self._prefix_rank(prefix) < _DENY and not has_exception
 
     def _prefix_rank(self, name: str) -> int:
         for length in self._prefix_lengths:
@@ -71,6 +76,7 @@ class RuleAuthorizer(Authorizer):
             resource: _RuleIndex(found, _DENY if resource == "acl" else default_rank)
             for resource, found in by_resource.items()
         }
+        self.is_read_only = all(index.is_read_only for index in self._indexes.values())
         self._case_folded_indexes = {
             resource: _RuleIndex((replace(rule, name=fold_case(rule.name)) for rule in found), default_rank)
             for resource, found in by_resource.items()

@@ -95,6 +95,7 @@ class CheckRunner(Component):
         for key in keys:
             if key in self._stale_keys:
                 self._refresh(key)
+                await self.backend.pace()
         await asyncio.gather(*[self._timers.renew(name) for key in keys for name in (key, _DEREGISTER + key)])
         await self.backend.readable()
 

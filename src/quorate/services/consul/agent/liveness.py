@@ -18,8 +18,8 @@ import contextlib
 import hashlib
 import logging
 import uuid
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.consensus.api.replica import NodeId
@@ -37,12 +37,21 @@ MIN_TIMEOUT_ELECTIONS: Final = 5
 OPEN_TIMEOUT_S: Final = 3.0
 SHARED_OWNER: Final = (1 << 64) - 1
 """Takes the place of a member's ID in the shared agent's ID."""
+_HEALTH_KEY: Final = rows.health_index_key(rows.CONSUL_SERVICE)
+
+
+class Agent(NamedTuple):
+    """A Quorate node in the catalog, with its `consul` service and the status of its serfHealth check."""
+
+    node: rows.Node
+    service: rows.Service
+    is_alive: bool
 
 
 class Liveness(Component):
     """Registers this node's agent, proves that it is alive and, on the leader, detects failed and removed agents."""
 
-    watched_prefixes = (rows.health_index_key(rows.CONSUL_SERVICE),)
+    watched_prefixes = (rows.NODE_PREFIX, _HEALTH_KEY)
 
     def __init__(self, backend: Backend, timers: Timers) -> None:
         super().__init__(backend)
@@ -77,14 +86,33 @@ class Liveness(Component):
         if self._repair is not None:
             self._repair.cancel()
 
+    def agents(self) -> list[Agent]:
+        """Return the agents in the catalog, ordered by name. The store must be readable."""
+        return self._read_agents(self._agents)
+
+    def _read_agents(self, names: Iterable[str]) -> list[Agent]:
+        table, agents = self.backend.store.table, []
+        for name in sorted(names):
+            node = rows.get_node(table, name)
+            if node is not None and node.is_agent and (service := rows.get_service(table, name, rows.CONSUL_SERVICE)):
+                health = rows.get_check(table, name, rows.SERF_CHECK_ID)
+                agents.append(Agent(node, service, health is not None and health.status == rows.PASSING))
+        return agents
+
     def on_restored(self) -> None:
-        self.on_rows_changed(())
+        prefix = rows.make_key(rows.SERVICES_BY_NAME, rows.CONSUL_SERVICE)
+        self._refresh(_first_name(key, prefix) for key in rows.keys_under(self.backend.store.table, prefix))
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
+        # Clients can add any number of instances to the `consul` service, so only the changed nodes are examined.
+        if _HEALTH_KEY in keys:
+            self._refresh(_first_name(key, rows.NODE_PREFIX) for key in keys if key != _HEALTH_KEY)
+
+    def _refresh(self, candidates: Iterable[str]) -> None:
+        """Update the known agents and their timers, and add those of the named nodes that are agents."""
         agents = {
-            rows.fold_case(node.name): (node, _is_alive(checks))
-            for node, _, checks in rows.instances(self.backend.store.table, rows.CONSUL_SERVICE)
-            if node.is_agent
+            rows.fold_case(node.name): (node, is_alive)
+            for node, _, is_alive in self._read_agents({*self._agents, *candidates})
         }
         for name in self._agents:
             if name not in agents:
@@ -185,8 +213,8 @@ def agent_id(cluster_id: str, member: NodeId) -> str:
     return str(uuid.UUID(bytes=hashlib.sha256(cluster_id.encode()).digest()[:8] + member.to_bytes(8)))
 
 
-def _is_alive(checks: list[rows.Check]) -> bool:
-    return any(check.id == rows.SERF_CHECK_ID and check.status == rows.PASSING for check in checks)
+def _first_name(key: bytes, prefix: bytes) -> str:
+    return key[len(prefix) :].partition(b"\0")[0].decode()
 
 
 def _owner_of(agent: rows.Node) -> NodeId | None:

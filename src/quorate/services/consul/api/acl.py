@@ -11,7 +11,6 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from quorate.common.runtime.steps import Steps
@@ -76,12 +75,14 @@ def _list(request: Request, kind: bytes, describe: Callable[[View, str], Any]) -
         yield from (key[len(kind) :].decode() for key, _, _ in view.scan(kind))
 
     def build(view: View) -> Steps[Found]:
-        items = []
-        for each in ids(view):
-            if (item := describe(view, each)) is not None:
-                items.append(msgspec.Raw(msgspec.json.encode(item)))
-            yield _ITEM_WORK
-        return _found(view, kind, items)
+        with request.body_writer("read the items by their IDs") as body:
+            body.begin(b"[")
+            for each in ids(view):
+                if (item := describe(view, each)) is not None:
+                    body.add(item)
+                yield _ITEM_WORK
+            body.end(b"]")
+        return _found(view, kind, body.finish())
 
     def query(state: State) -> Scan:
         request.authorizer.require("acl", "", "read")

@@ -18,6 +18,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import groupby
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -28,18 +30,23 @@ from quorate.common.runtime.memory import WATCHES
 from quorate.common.runtime.scheduler import Job, Priority
 from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.replica import Leadership
+from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Row
 from quorate.services.consul.backend import READ_WORK, Backend, Component
 from quorate.services.consul.errors import NO_LEADER, ConsulError, TooManyQueriesError
-from quorate.services.consul.store.state import State, prefix_end
+from quorate.services.consul.store.state import READ_BYTES_PER_WORK, RowSource, State, prefix_end
 
 QUERY_BYTES: Final = 2 << 10
 """The memory of a parked query, without its request and its dependencies."""
 DEPENDENCY_BYTES: Final = 300
 MAX_CONNECTION_SHARE: Final = 0.8
 """Blocking queries may hold this share of the connections, so that the writes they wait for can still connect."""
-MAX_CONCURRENT_SCANS: Final = 2
-"""The limit of a `_ScanQueue`. Further scans wait, because each holds its whole response in memory."""
+MAX_CONCURRENT_SCANS: Final = 8
+MAX_SCANS_PER_CLIENT: Final = 2
+"""The limits of a `_ScanQueue`. Further scans wait, because each holds its whole response in memory."""
+MAX_INLINE_WORK: Final = 3_000
+MAX_INDEXED_PREFIX_BYTES: Final = 256
+"""A query waits on only this much of its prefix, which limits the lookups for a changed key."""
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -58,38 +65,71 @@ class Found(msgspec.Struct, frozen=True):
 class View:
     """The rows under some prefixes as they were when the view was created, however the store changes afterwards."""
 
-    def __init__(self, state: State, prefixes: Sequence[bytes]) -> None:
-        self.prefixes: Final = tuple(prefixes)
-        self.preimages: dict[bytes, Row | None] = {}
+    def __init__(self, state: State, scan: Scan) -> None:
         self.min_index: Final = state.min_index
+        self._dependencies = tuple(scan.prefixes)
+        self._prefixes = (*scan.prefixes, *scan.other_prefixes)
         self._table = state.table
-        self._keys = {prefix: state.table.frozen_keys(prefix, prefix_end(prefix)) for prefix in prefixes}
+        self._preimages: dict[bytes, Row | None] = {}
+        self._changed_keys = SortedKeys()
+        """The keys that the view has, and that the table may have lost."""
+        self._has_changed = False
+
+    @property
+    def read_bytes(self) -> int:
+        return self._table.read_bytes
 
     def is_outdated(self, state: State) -> bool:
-        return bool(self.preimages) or state.table is not self._table or state.min_index != self.min_index
+        return self._has_changed or state.table is not self._table or state.min_index != self.min_index
 
     def on_row_change(self, state: State, key: bytes, old_row: Row | None) -> None:
-        if state.table is self._table and key.startswith(self.prefixes):
-            self.preimages.setdefault(key, old_row)
+        if state.table is self._table and key.startswith(self._prefixes) and key not in self._preimages:
+            self._preimages[key] = old_row
+            self._has_changed |= key.startswith(self._dependencies)
+            if old_row is not None:
+                self._changed_keys.add(key)
 
     def get(self, key: bytes) -> Row | None:
         """Return a row under one of the view's prefixes."""
-        return self.preimages[key] if key in self.preimages else self._table.get(key)
+        return self._preimages[key] if key in self._preimages else self._table.get(key)
+
+    def index_of(self, key: bytes) -> int:
+        row = self.get(key)
+        return 0 if row is None else row[0]
 
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]:
-        """Yield the key, index and data of each row under one of the view's prefixes. Each can be scanned once."""
-        for key in self._keys.pop(prefix):
-            row = self.get(key)
-            assert row is not None
-            yield key, row[0], row[1]
+        """Yield the key, index and data of each row under `prefix`, which starts with one of the view's prefixes."""
+        end, changed = prefix_end(prefix), self._changed_keys
+        keys = self._table.frozen_keys(prefix, end)
+        if count := changed.count(prefix, end):
+            keys = (key for key, _ in groupby(merge(keys, changed.snapshot_range(prefix, end, count))))
+        for key in keys:
+            if (row := self.get(key)) is not None:
+                yield key, row[0], row[1]
 
 
 class Scan(msgspec.Struct, frozen=True):
     """Returned by a read in place of a `Found` that takes too long to build in one step."""
 
     prefixes: Sequence[bytes]
-    """All rows that `build` reads. The result depends on them."""
+    """The rows on which the result depends."""
     build: Callable[[View], Steps[Found]]
+    other_prefixes: Sequence[bytes] = ()
+    """Further rows that `build` reads. If they change the result, a row under `prefixes` changes too."""
+
+
+def run_if_small(state: State, build: Callable[[RowSource], Steps[Found]]) -> Found | None:
+    """Return the result of `build`, or None if that takes more than a few milliseconds and so needs a `Scan`."""
+    table, steps = state.table, build(state)
+    work, start_bytes = 0, table.read_bytes
+    try:
+        while work + 4 * (table.read_bytes - start_bytes) // READ_BYTES_PER_WORK <= MAX_INLINE_WORK:
+            work += next(steps)
+    except StopIteration as stop:
+        found: Found = stop.value
+        return found
+    steps.close()
+    return None
 
 
 class Reader(Protocol):
@@ -99,6 +139,9 @@ class Reader(Protocol):
 
     def identity(self) -> Hashable:
         """Return a value that is equal for readers whose `evaluate` and `encode` are interchangeable."""
+
+    def client(self) -> Hashable:
+        """Return a value that is equal for readers that share their turns."""
 
     def encode(self, value: Any) -> Any:
         """Return the value of a `Found` in a form that many readers can send without encoding it again."""
@@ -152,9 +195,11 @@ class Query:
 class _SharedScan:
     """One run of a `Scan`, and the identical queries that receive its result."""
 
-    def __init__(self, queue: _ScanQueue, identity: Hashable) -> None:
+    def __init__(self, queue: _ScanQueue, identity: Hashable, client: Hashable) -> None:
         self.queue = queue
         self.identity = identity
+        self.client = client
+        """The client of the first query."""
         self.queries: OrderedDict[Query, None] = OrderedDict()
         self.version: int | None = None
         """While the result is being built, the version of the store that it reflects."""
@@ -167,20 +212,38 @@ class _SharedScan:
         del self.queries[query]
         query.scan = None
         if not self.queries and self.queue.waiting.get(self.identity) is self:
-            del self.queue.waiting[self.identity]
+            self.queue.remove_waiting(self)
 
 
 class _ScanQueue:
-    """The running scans, and those that wait for their turn in FIFO order. Each has at most one scan per identity."""
+    """The running scans, and those that wait for their turn. Each has at most one scan per identity.
+
+    Clients take turns, and the scans of one client start in FIFO order.
+    """
 
     def __init__(self) -> None:
         self.running: dict[Hashable, _SharedScan] = {}
-        self.waiting: OrderedDict[Hashable, _SharedScan] = OrderedDict()
+        self.waiting: dict[Hashable, _SharedScan] = {}
+        self._by_client: OrderedDict[Hashable, OrderedDict[_SharedScan, None]] = OrderedDict()
+
+    def add_waiting(self, identity: Hashable, client: Hashable) -> _SharedScan:
+        scan = self.waiting[identity] = _SharedScan(self, identity, client)
+        self._by_client.setdefault(client, OrderedDict())[scan] = None
+        return scan
+
+    def remove_waiting(self, scan: _SharedScan) -> None:
+        del self.waiting[scan.identity], self._by_client[scan.client][scan]
+        if self._by_client[scan.client]:
+            self._by_client.move_to_end(scan.client)
+        else:
+            del self._by_client[scan.client]
 
     def next_to_start(self) -> _SharedScan | None:
-        if len(self.running) >= MAX_CONCURRENT_SCANS:
+        if len(self.running) >= MAX_CONCURRENT_SCANS or not self.waiting:
             return None
-        return next((scan for identity, scan in self.waiting.items() if identity not in self.running), None)
+        busy = [scan.client for scan in self.running.values()]
+        queues = (scans for client, scans in self._by_client.items() if busy.count(client) < MAX_SCANS_PER_CLIENT)
+        return next((scan for scans in queues for scan in scans if scan.identity not in self.running), None)
 
 
 class BlockingQueries(Component):
@@ -268,14 +331,16 @@ class BlockingQueries(Component):
         if running is not None and running.version == self._version:
             running.add(query)
             return
-        shared = queue.waiting.get(identity) or queue.waiting.setdefault(identity, _SharedScan(queue, identity))
+        shared = queue.waiting.get(identity) or queue.add_waiting(identity, query.reader.client())
         shared.add(query)
         if queue.next_to_start() is shared:
-            queue.running[identity] = queue.waiting.pop(identity)
+            queue.remove_waiting(shared)
+            queue.running[identity] = shared
             shared.version = self._version
-            view = View(self.backend.store, scan.prefixes)
+            view = View(self.backend.store, scan)
             self._views.append(view)
-            self.backend.config.scheduler.spawn(self._scan(shared, query.reader, scan, view), Priority.BULK, queue)
+            steps = self._scan(shared, query.reader, scan, view)
+            self.backend.config.scheduler.spawn(steps, Priority.BULK, (queue, shared.client))
 
     def _scan(self, shared: _SharedScan, reader: Reader, scan: Scan, view: View) -> Steps[None]:
         """Build the result with `reader`, and pass it or its error to all queries of the scan."""
@@ -311,11 +376,11 @@ class BlockingQueries(Component):
         dependency_bytes = sum(DEPENDENCY_BYTES + len(key) for key in (*found.keys, *found.prefixes))
         if query.is_done or not self._reserve(query, QUERY_BYTES + dependency_bytes):
             return
-        query.keys, query.prefixes = found.keys, found.prefixes
+        query.keys, query.prefixes = found.keys, [prefix[:MAX_INDEXED_PREFIX_BYTES] for prefix in found.prefixes]
         self._parked[query] = None
         for key in found.keys:
             self._by_key.setdefault(key, {})[query] = None
-        for prefix in found.prefixes:
+        for prefix in query.prefixes:
             if prefix not in self._by_prefix:
                 self._by_prefix[prefix] = {}
                 self._prefix_lengths[len(prefix)] += 1
@@ -474,7 +539,9 @@ def _build_while_needed(shared: _SharedScan, reader: Reader, scan: Scan, view: V
     steps = scan.build(view)
     try:
         while shared.queries:
-            yield next(steps)
+            start_bytes = view.read_bytes
+            work = next(steps)
+            yield work + (view.read_bytes - start_bytes) // READ_BYTES_PER_WORK
     except StopIteration as stop:
         found: Found = stop.value
         return Found(reader.encode(found.value), max(found.index, view.min_index), (), scan.prefixes)

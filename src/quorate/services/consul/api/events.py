@@ -14,10 +14,11 @@ import msgspec
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.http1.messages import HandlerResult, Response
+from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.filters import FilterError, compile_regex
+from quorate.services.consul.filters import FilterError, compile_pattern
 from quorate.services.consul.store import catalog_rows, events
 from quorate.services.consul.store.events import Event
 from quorate.services.consul.store.state import State
@@ -38,39 +39,50 @@ async def fire(request: Request) -> Response:
         raise ConsulError(500, f"user event exceeds configured limit of {MAX_EVENT_BYTES} bytes before encoding")
     event = Event(backend.new_uuid(), name, payload, node, service, tag)
     if node or service:
-        steps = _find_agents(backend.store, event)
         await backend.sync()
-        agents = await backend.config.scheduler.run(steps, Priority.BULK)
+        steps = _find_agents(backend.store, [agent.node.name for agent in backend.component(Liveness).agents()], event)
+        try:
+            agents = await backend.config.scheduler.run(steps, Priority.BULK, request.client)
+        except FilterError as error:
+            raise ConsulError(500, f"Failed to evaluate the filter: {error}") from None
         event = msgspec.structs.replace(event, agents=agents)
     await request.submit(events.FireEvent(event))
     return request.respond(_describe(event, 0))
 
 
-def _find_agents(state: State, event: Event) -> Steps[tuple[str, ...]]:
+def _find_agents(state: State, names: list[str], event: Event) -> Steps[tuple[str, ...]]:
     """Return the agents that match an event's filters. As with gossip, concurrent changes may or may not count."""
-    matches_node = _compile("node", event.node_filter)
-    matches_service = _compile("service", event.service_filter)
-    matches_tag = _compile("tag", event.tag_filter)
-    agents: dict[str, None] = {}
-    yield TURN_WORK
-    for _, _, data in state.scan(catalog_rows.SERVICE_PREFIX):
-        service = catalog_rows.decode_service(data)
-        node = catalog_rows.get_node(state.table, service.node)
-        # Without a service filter, an agent matches through its `consul` service.
-        has_tag = not event.tag_filter or any(map(matches_tag, service.tags))
-        has_service = not event.service_filter or (service.is_managed and matches_service(service.id) and has_tag)
-        if has_service and node is not None and node.is_agent and matches_node(node.name):
-            agents[catalog_rows.fold_case(node.name)] = None
-        yield 20 + 5 * len(service.tags)
+    matches_node = yield from _compile("node", event.node_filter)
+    matches_service = yield from _compile("service", event.service_filter)
+    matches_tag = yield from _compile("tag", event.tag_filter)
+
+    def has_service(agent: str) -> Steps[bool]:
+        for _, _, data in state.scan(catalog_rows.make_key(catalog_rows.SERVICE_PREFIX, agent)):
+            service = catalog_rows.decode_service(data)
+            if service.is_managed and matches_service(service.id):
+                if not event.tag_filter:
+                    return True
+                for tag in service.tags:
+                    if matches_tag(tag):
+                        return True
+                    yield 5
+            yield 20
+        return False
+
+    agents = []
+    for name in names:
+        is_match = matches_node(name) and (not event.service_filter or (yield from has_service(name)))
+        if is_match:
+            agents.append(catalog_rows.fold_case(name))
     return tuple(agents)
 
 
-def _compile(kind: str, pattern: str) -> Callable[[str], object]:
+def _compile(kind: str, pattern: str) -> Steps[Callable[[str], bool]]:
+    yield TURN_WORK
     try:
-        regex = compile_regex(pattern)
+        return compile_pattern(pattern)
     except FilterError as error:
         raise ConsulError(500, f"Invalid {kind} filter: {error}") from None
-    return lambda text: regex.search(text.encode())
 
 
 def list_events(request: Request) -> HandlerResult:

@@ -13,16 +13,14 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from quorate.common.runtime.memory import RESPONSES
 from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.services.consul.api.blocking import Found, Scan, View
-from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, LargeBody
+from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.request import NOT_FOUND, TEXT, Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import kv, sessions
 from quorate.services.consul.store.kv_rows import ENTRIES, TOMBSTONES, Entry, decode_entry, row_key
-from quorate.services.consul.store.state import State
+from quorate.services.consul.store.state import RowSource, State
 
 MAX_INLINE_ROWS: Final = 200
 MAX_INLINE_BYTES: Final = 128 << 10
@@ -93,39 +91,23 @@ class _Listing:
         self._wants_names = "keys" in request.query
         self._index = floor
 
-    def build(self, rows: State | View) -> Steps[Found]:
+    def build(self, rows: RowSource) -> Steps[Found]:
         for _, deleted_index, _ in rows.scan(self.prefixes[1]):
             self._index = max(self._index, deleted_index)
             yield 1
-        budget = self._request.backend.config.memory.for_use(RESPONSES)
-        chunks: list[bytes] = []
-        body, delimiter, charged_bytes = bytearray(), b"[", 0
-        try:
-            for item in self._encode_items(rows):
-                if len(body) >= CHUNK_BYTES:
-                    chunks.append(bytes(body))
-                    charged_bytes += len(body)
-                    budget.charge(len(body))
-                    body.clear()
-                    if budget.is_exceeded and charged_bytes >= MIN_LARGE_BODY_BYTES:
-                        raise ConsulError(500, "the response is too large (limits.memory_bytes); use a longer prefix")
-                if item:
-                    body += delimiter + item
-                    delimiter = b","
-                yield 3 + (len(item) >> 9)
-        finally:
-            budget.charge(-charged_bytes)
-        value: object
-        if charged_bytes >= MIN_LARGE_BODY_BYTES:
-            value = LargeBody([*chunks, bytes(body + b"]")])
-        elif chunks or body:
-            value = msgspec.Raw(b"".join([*chunks, body, b"]"]))
-        else:  # Only the list of all names is never missing.
-            value = [] if self._wants_names and not self._request.tail else NOT_FOUND
-        return Found(value, self._index, (), self.prefixes[:1])
+        with self._request.body_writer("use a longer prefix") as body:
+            body.begin(b"[")
+            for item in self._items(rows):
+                if item is not None:
+                    body.add(item)
+                yield 3
+            body.end(b"]")
+        # Only the list of all names is never missing.
+        is_found = body.size_bytes > len("[]") or (self._wants_names and not self._request.tail)
+        return Found(body.finish() if is_found else NOT_FOUND, self._index, (), self.prefixes[:1])
 
-    def _encode_items(self, rows: State | View) -> Iterator[bytes]:
-        """Yield the JSON of each row, which is empty if the row is left out."""
+    def _items(self, rows: RowSource) -> Iterator[Pair | str | None]:
+        """Yield the item for each row, or None if the row is left out."""
         query, prefix_length = self._request.query, len(self._request.tail)
         separator = query.get("separator") or query.get("seperator")  # Consul accepts this misspelling.
         last_name = None
@@ -133,13 +115,13 @@ class _Listing:
             self._index = max(self._index, modify_index)
             key = row[len(ENTRIES) :].decode()
             if not self._authorizer.allows("key", key, "read"):
-                yield b""
+                yield None
             elif not self._wants_names:
-                yield msgspec.json.encode(to_pair(key, decode_entry(data), modify_index))
+                yield to_pair(key, decode_entry(data), modify_index)
             else:
                 if separator and (end := key.find(separator, prefix_length)) >= 0:
                     key = key[: end + len(separator)]
-                yield b"" if key == last_name else msgspec.json.encode(key)
+                yield None if key == last_name else key
                 last_name = key
 
 

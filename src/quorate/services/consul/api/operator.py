@@ -16,11 +16,10 @@ from quorate._version import __version__
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
 from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
-from quorate.services.consul.agent.liveness import agent_id
+from quorate.services.consul.agent.liveness import Liveness, agent_id
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError
-from quorate.services.consul.store import catalog_rows
 
 LOG: Final = logging.getLogger("quorate.consul")
 
@@ -90,8 +89,7 @@ async def _read_servers(request: Request) -> list[tuple[Member, str, dict[str, A
         if not await cluster.sync_members():
             raise ConsulError(500, NO_LEADER)
         await backend.sync()
-    agents = catalog_rows.instances(backend.store.table, catalog_rows.CONSUL_SERVICE)
-    names = {agent.node.id: agent.node.name for agent in agents}
+    names = {agent.node.id: agent.node.name for agent in backend.component(Liveness).agents()}
     membership, leader = cluster.membership(), backend.group.leadership.leader
     servers = []
     for member in membership.members:

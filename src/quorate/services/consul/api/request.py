@@ -14,11 +14,11 @@ A handler returns a response or an awaitable for one, and may be a coroutine fun
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
@@ -29,12 +29,11 @@ from quorate.services.api import Cost
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
 from quorate.services.consul.api.body import decode_body
-from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, LargeBody
+from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, BodyWriter, LargeBody
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError, TooManyQueriesError
-from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, compile_filter
 from quorate.services.consul.store.state import Command, State
 
 _log = logging.getLogger(__name__)
@@ -72,25 +71,26 @@ class Request:
     __slots__ = (
         "_access_control",
         "_authorizer",
-        "_predicate",
         "_queries",
         "audit_details",
         "backend",
         "http",
         "query",
+        "route_path",
         "tail",
     )
 
     def __init__(
         self,
         http: messages.Request,
-        tail: str,
+        route_path: str,
         backend: Backend,
         queries: BlockingQueries,
         access_control: AccessControl,
     ) -> None:
         self.http: Final = http
-        self.tail: Final = tail
+        self.route_path: Final = route_path
+        self.tail: Final = unquote(http.path[len(route_path) :])
         """The decoded part of the path that follows the route's prefix."""
         self.backend: Final = backend
         self.query: Final = _parse_query(http.query)
@@ -99,7 +99,6 @@ class Request:
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
         self._queries = queries
         self._access_control = access_control
-        self._predicate: Predicate | None = None
         self._authorizer: Authorizer | None = None
 
     # --- Input ---------------------------------------------------------------------------------
@@ -149,26 +148,10 @@ class Request:
         """Decode the JSON body. See `body` for the rules."""
         return decode_body(self.http.body, body_type)
 
-    def parse_filter(self, route_path: str) -> None:
-        """Check the `filter` parameter before the handler runs, so that it is never ignored."""
-        if route_path not in SCHEMAS:
-            raise ConsulError(400, f"Bad request: {route_path} does not support filter expressions")
-        try:
-            self._predicate = compile_filter(self.query["filter"], SCHEMAS[route_path])
-        except FilterError as error:
-            raise ConsulError(500, f"Failed to create boolean expression evaluator: {error}") from None
-
     @property
-    def has_filter(self) -> bool:
-        return self._predicate is not None
-
-    def filter(self, items: Iterable[T]) -> list[T]:
-        """Return the JSON-shaped items that match the `filter` parameter."""
-        matches = self._predicate
-        try:
-            return list(items if matches is None else filter(matches, items))
-        except FilterError as error:
-            raise ConsulError(500, f"Failed to evaluate the filter: {error}") from None
+    def client(self) -> Hashable:
+        """Identifies the caller for fair scheduling. Only a valid token counts, so call `resolve_token` first."""
+        return self.http.client_host, self.token if self._access_control.mode else ""
 
     # --- Logging -------------------------------------------------------------------------------
 
@@ -200,6 +183,10 @@ class Request:
         if "pretty" in self.query:
             body = msgspec.json.format(body, indent=4) + b"\n"
         return Response(HTTPStatus.OK if status == 200 else HTTPStatus(status), JSON, body)
+
+    def body_writer(self, advice: str) -> BodyWriter:
+        """Return a writer for a list that may be large. `advice` tells the client how to get a smaller one."""
+        return BodyWriter(self.backend.config.memory, advice, "pretty" in self.query)
 
     def error_response(self, error: Exception) -> Response:
         """Return the response for a handler's exception. Denials are audited, and unexpected exceptions logged."""
@@ -238,9 +225,9 @@ class Request:
         self.backend.propose(command, on_result, None, self.http.client_host, cost)
         return deferred
 
-    async def submit(self, command: Command) -> Any:
+    async def submit(self, command: Command, cost: Cost | None = None) -> Any:
         """Replicate a command and return its result. See `Backend.submit`."""
-        return await self.backend.submit(command, flow=self.http.client_host)
+        return await self.backend.submit(command, flow=self.http.client_host, cost=cost)
 
     # --- Reads ---------------------------------------------------------------------------------
 
@@ -268,7 +255,7 @@ class Request:
         """Respond with the result of `function`, in the requested consistency mode, and block if `index` is given.
 
         `function` may run many times, and may raise `ConsulError`. It should check the caller's permissions itself.
-        Its result may be shared, so it must depend on nothing in the request but the path, the query and the token.
+        Its result may be shared, so it must depend on nothing in the request but `_Read.identity`.
         Without `has_index`, the response lacks the `X-Consul-Index` and leader headers, like those of Consul's agents.
         """
         is_stale = self.is_stale
@@ -319,14 +306,18 @@ class _Read:
     def identity(self) -> Hashable:
         http = self._request.http
         parameters = [each for each in http.query.split("&") if not each.startswith(("index=", "wait="))]
-        return http.path, self._request.token, *parameters
+        return http.path, self._request.token, "&".join(parameters), http.headers.get("accept"), http.body
+
+    def client(self) -> Hashable:
+        return self._request.client
 
     def encode(self, value: Any) -> Response | LargeBody:
         if isinstance(value, LargeBody):
             return value
         response = self._request.respond(value)
         body = response.body
-        if len(body) < MIN_LARGE_BODY_BYTES or response.content_type != JSON:
+        is_plain = response.status == HTTPStatus.OK and response.content_type == JSON and not response.headers
+        if len(body) < MIN_LARGE_BODY_BYTES or not is_plain:
             return response
         return LargeBody([body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES)])
 

@@ -19,7 +19,8 @@ from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.discovery import agent, catalog, health, members
 from quorate.services.consul.api.request import TEXT, Request, Route
 from quorate.services.consul.backend import Backend
-from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
+from quorate.services.consul.filters import SCHEMAS
 
 ROUTES: Final[tuple[Route, ...]] = (
     *acl.ROUTES,
@@ -37,6 +38,10 @@ ROUTES: Final[tuple[Route, ...]] = (
 )
 _LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
 """These answer also without a quorum."""
+_SMALL_INPUT_BYTES: Final = 2 << 10
+"""Parsing this much of a query or a JSON body takes at most about a millisecond."""
+_PARAMETER_BYTES: Final = 150
+"""The memory of a parsed query parameter, without its text."""
 _MAX_PREFIX_SEGMENTS: Final = 6
 _OUT_OF_SCOPE: Final = re.compile(
     r"/v1/(acl|agent|catalog|config|connect|coordinate|discovery-chain|exported-services|health|internal|namespaces?"
@@ -63,6 +68,16 @@ def _check_path(http: messages.Request) -> Response | None:
             location = quote(clean) + (f"?{http.query}" if http.query else "")
             return Response(HTTPStatus.MOVED_PERMANENTLY, TEXT, b"", (("Location", location),))
     return None
+
+
+def _has_large_json(http: messages.Request) -> bool:
+    return len(http.body) > _SMALL_INPUT_BYTES and http.method == "PUT" and not http.path.startswith("/v1/kv/")
+
+
+def _parsing_work(http: messages.Request) -> int:
+    """Estimate a handler's work of parsing the request in the units of `Steps`, or return 0 if it is small."""
+    query_bytes = len(http.query) if len(http.query) > _SMALL_INPUT_BYTES else 0
+    return (query_bytes + _has_large_json(http) * len(http.body)) // 2
 
 
 class Router:
@@ -94,11 +109,10 @@ class Router:
             if http.method == "OPTIONS":
                 return Response(HTTPStatus.OK, TEXT, b"", allow)
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, TEXT, f"method {http.method} not allowed".encode(), allow)
-        tail = unquote(http.path[len(prefix) :])
-        request = Request(http, tail, self._backend, self._queries, self._access_control)
+        request = Request(http, prefix, self._backend, self._queries, self._access_control)
         try:
             self._check(request, prefix)
-            if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH:
+            if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH or _parsing_work(http):
                 return self._handle_guarded(request, handler)
             result = handler(request)
         except Exception as error:
@@ -119,8 +133,10 @@ class Router:
             raise ConsulError(403, "requests from web pages are not allowed")
         if request.query:
             self._check_scope(request.query)
-        if request.query.get("filter"):
-            request.parse_filter(route_path)
+        if request.query.get("filter") and route_path not in SCHEMAS:
+            raise ConsulError(400, f"Bad request: {route_path} does not support filter expressions")
+        if len(http.query) > _SMALL_INPUT_BYTES:
+            http.set_held_bytes(_PARAMETER_BYTES * http.query.count("&"))
 
     def _is_audited(self, http: messages.Request) -> bool:
         audit = self._backend.config.audit
@@ -137,7 +153,12 @@ class Router:
                 await backend.readable()
                 request.resolve_token()
                 principal = request.principal
-            await backend.readable()
+                if _has_large_json(http) and http.path != txn.PATH and request.authorizer.is_read_only:
+                    raise ConsulError(403, PERMISSION_DENIED)
+            index = backend.store.index
+            await backend.pace(http.client_host, _parsing_work(http))
+            if backend.store.index != index and not http.path.startswith("/v1/status/"):
+                request.resolve_token()  # It may have been revoked during the wait.
             result = handler(request)
             response = await result if isinstance(result, Awaitable) else result
         except Exception as error:
@@ -184,13 +205,13 @@ class Router:
         return next((prefix for prefix in prefixes if prefix in self._handlers), None)
 
     async def _handle_later(self, http: messages.Request) -> AnyResponse:
-        await self._backend.readable()
+        await self._backend.pace(http.client_host)
         result = self.handle(http)
         return await result if isinstance(result, Awaitable) else result
 
     async def _await_handler(self, request: Request, pending: Awaitable[AnyResponse]) -> AnyResponse:
         try:
-            await self._backend.readable()
+            await self._backend.pace(request.http.client_host)
             return await pending
         except Exception as error:
             return request.error_response(error)

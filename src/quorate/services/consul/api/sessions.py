@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
@@ -10,7 +9,7 @@ import msgspec
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.api.blocking import Found, Scan, View
-from quorate.services.consul.api.request import JSON, Request, Route
+from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
@@ -150,13 +149,15 @@ def _scan(request: Request, state: State, node: str | None) -> Scan:
     authorizer, index = request.authorizer, state.index_of(sessions.INDEX_KEY)
 
     def build(view: View) -> Steps[Found]:
-        items = []
-        for _, _, data in view.scan(sessions.SESSIONS):
-            session = sessions.decode_session(data)
-            if node in (None, fold_case(session.node)) and authorizer.allows("session", session.node, "read"):
-                items.append(msgspec.json.encode(_describe(session)))
-            yield 5 + (len(data) >> 9)
-        return Found(Response(HTTPStatus.OK, JSON, b"[%b]" % b",".join(items)), index)
+        with request.body_writer("list the sessions of one node") as body:
+            body.begin(b"[")
+            for _, _, data in view.scan(sessions.SESSIONS):
+                session = sessions.decode_session(data)
+                if node in (None, fold_case(session.node)) and authorizer.allows("session", session.node, "read"):
+                    body.add(_describe(session))
+                yield 5
+            body.end(b"]")
+        return Found(body.finish(), index)
 
     return Scan([sessions.SESSIONS], build)
 

@@ -8,18 +8,21 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from quorate.common.runtime.steps import run_to_completion
+from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.api import Cost
-from quorate.services.consul.api.blocking import Found
+from quorate.services.consul.api.blocking import Found, Scan, run_if_small
 from quorate.services.consul.api.body import decode_body
 from quorate.services.consul.api.kv import to_pair
+from quorate.services.consul.api.large_body import MIN_LARGE_BODY_BYTES
 from quorate.services.consul.api.request import MAX_UINT64, Request, Route
 from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
-from quorate.services.consul.store.kv_rows import row_key
-from quorate.services.consul.store.state import State
-from quorate.services.consul.store.txn import WRITE_VERBS, Operation, Outcome, Transaction, run_operations
+from quorate.services.consul.store.kv_rows import ENTRIES, row_key
+from quorate.services.consul.store.state import RowSource, State
+from quorate.services.consul.store.txn import WRITE_VERBS, Operation, Outcome, Transaction, run_reads
 
+PATH: Final = "/v1/txn"
 MAX_OPERATIONS: Final = 128
 MAX_KEY_BYTES: Final = 16 << 10
 """A longer key would not fit into the URL that reads it."""
@@ -71,7 +74,7 @@ def transact(request: Request) -> HandlerResult:
     if not any(operation.verb in WRITE_VERBS for operation in operations):
         return request.read(partial(_read, request, operations), can_block=False)
     if (refusal := _refuse(request, operations)).errors:
-        return _render(request, refusal)
+        return run_to_completion(_render(request, refusal))
     for operation in operations:
         if operation.verb in ("set", "cas", "lock"):
             request.backend.check_quota()
@@ -80,17 +83,36 @@ def transact(request: Request) -> HandlerResult:
     store = request.backend.store
     trees = (operation.key for operation in operations if operation.verb in ("get-tree", "delete-tree"))
     cost = Cost(len(operations), sum(store.count(row_key(prefix)) for prefix in trees))
-    is_cheap = cost.operations <= 4 and not cost.scanned
-    return request.write(Transaction(tuple(operations)), partial(_render, request), None if is_cheap else cost)
+    command = Transaction(tuple(operations))
+    if any(operation.verb.startswith("get") for operation in operations):
+        return _write_and_read(request, command, cost)
+    return request.write(command, lambda outcome: run_to_completion(_render(request, outcome)), _if_notable(cost))
 
 
-def _read(request: Request, operations: Sequence[Operation], state: State) -> Found:
-    outcome = _refuse(request, operations)
-    if not outcome.errors:
-        outcome = run_to_completion(run_operations(state, operations))
+def _if_notable(cost: Cost) -> Cost | None:
+    return cost if cost.operations > 4 or cost.scanned else None
+
+
+async def _write_and_read(request: Request, command: Transaction, cost: Cost) -> Response:
+    outcome = await request.submit(command, _if_notable(cost))
+    if len(outcome.entries) <= MAX_OPERATIONS and outcome.size_bytes < MIN_LARGE_BODY_BYTES:
+        return run_to_completion(_render(request, outcome))
+    request.http.set_held_bytes(outcome.size_bytes)
+    return await request.backend.config.scheduler.run(_render(request, outcome), Priority.BULK, request.client)
+
+
+def _read(request: Request, operations: Sequence[Operation], state: State) -> Found | Scan:
+    refusal, index = _refuse(request, operations), state.index
     has_leader = request.backend.group.leadership.leader is not None
     metadata = {"Index": 0, "LastContact": 0, "KnownLeader": has_leader, "ConsistencyLevel": ""}
-    return Found(_render(request, outcome, **metadata), state.index)
+    if refusal.errors:
+        return Found(run_to_completion(_render(request, refusal, **metadata)), index)
+
+    def build(rows: RowSource) -> Steps[Found]:
+        outcome = yield from run_reads(rows, operations)
+        return Found((yield from _render(request, outcome, **metadata)), index)
+
+    return run_if_small(state, build) or Scan((ENTRIES,), build)
 
 
 def _refuse(request: Request, operations: Sequence[Operation]) -> Outcome:
@@ -113,13 +135,16 @@ def _refuse(request: Request, operations: Sequence[Operation]) -> Outcome:
     return outcome
 
 
-def _render(request: Request, outcome: Outcome, **metadata: object) -> Response:
+def _render(request: Request, outcome: Outcome, **metadata: object) -> Steps[Response]:
     if outcome.errors:
         errors = [{"OpIndex": position, "What": error} for position, error in outcome.errors]
         return request.respond({"Results": None, "Errors": errors, **metadata}, 409)
-    allows = request.authorizer.allows
-    results = [{"KV": to_pair(*result)} for result in outcome.entries if allows("key", result[0], "read")]
+    allows, results = request.authorizer.allows, []
+    for key, entry, modify_index in outcome.entries:
+        if allows("key", key, "read"):
+            results.append(msgspec.Raw(msgspec.json.encode({"KV": to_pair(key, entry, modify_index)})))
+        yield 3 + (len(entry.value) >> 9)
     return request.respond({"Results": results, "Errors": None, **metadata})
 
 
-ROUTES: Final = (Route("PUT", "/v1/txn", transact),)
+ROUTES: Final = (Route("PUT", PATH, transact),)

@@ -48,9 +48,7 @@ class DnsService(Component):
             while backend.store.is_applying:
                 yield STEP_ITEMS
             if steps is None:
-                lookup = Lookup(
-                    backend.store.table, backend.group, backend.settings.datacenter, self._default_authorizer()
-                )
+                lookup = Lookup(backend.store, backend.group, backend.settings.datacenter, self._default_authorizer())
                 steps = lookup.resolve(name, type_, limit)
             try:
                 yield next(steps)

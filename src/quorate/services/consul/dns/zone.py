@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import dns.exception
 import dns.name
@@ -38,13 +38,13 @@ from dns.rdtypes.IN.AAAA import AAAA
 from dns.rdtypes.IN.SRV import SRV
 from dns.rrset import RRset
 
-from quorate.common.runtime.steps import TURN_WORK, Steps
+from quorate.common.runtime.steps import Steps
 from quorate.services.api import Group
-from quorate.services.common.table import Table
 from quorate.services.consul.authorizer import Authorizer, Resource
 from quorate.services.consul.dns.messages import RECORD_WORK, Answer, Resolution
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import Instance
+from quorate.services.consul.store.catalog_rows import Node, Service
+from quorate.services.consul.store.state import State
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -54,13 +54,22 @@ MAX_NAME_SERVERS: Final = 3
 MAX_TXT_BYTES: Final = 60_000
 """A longer text might not fit into any DNS message."""
 _KINDS: Final = ("service", "node", "addr")
+_ROW_WORK: Final = 2
+
+
+class _HealthyInstance(NamedTuple):
+    """A service instance without a critical check."""
+
+    node: Node
+    service: Service
+    is_passing: bool
 
 
 class Lookup:
     """Resolves one query against the catalog. Names that `authorizer` may not read do not exist."""
 
-    def __init__(self, table: Table, group: Group, datacenter: str, authorizer: Authorizer) -> None:
-        self._table = table
+    def __init__(self, state: State, group: Group, datacenter: str, authorizer: Authorizer) -> None:
+        self._state = state
         self._group = group
         self._datacenter = datacenter.lower()
         self._authorizer = authorizer
@@ -95,7 +104,7 @@ class Lookup:
         if not subject:
             return []
         if kind == "node":
-            return (yield from self._node(name, type_, ".".join(subject)))
+            return (yield from self._node(name, type_, ".".join(subject), limit))
         if kind == "addr":
             try:
                 address = ipaddress.ip_address(bytes.fromhex(".".join(subject)))
@@ -109,8 +118,8 @@ class Lookup:
         answers = yield from self._service(name, type_, service, tag, limit)
         return [] if answers is None and len(subject) == 1 and service.startswith("_") else answers
 
-    def _node(self, name: Name, type_: RdataType, node_name: str) -> Steps[list[Answer] | None]:
-        node = rows.get_node(self._table, node_name)
+    def _node(self, name: Name, type_: RdataType, node_name: str, limit: int) -> Steps[list[Answer] | None]:
+        node = rows.get_node(self._state, node_name)
         if node is None or not self._can_read("node", node.name):
             return None
         answers = yield from self._host(name, type_, node.address)
@@ -121,6 +130,9 @@ class Lookup:
                     continue
                 strings = [text[start : start + 255] for start in range(0, len(text) or 1, 255)]
                 answers.append(Answer([_record(name, TXT(IN, RdataType.TXT, strings))]))
+                if len(answers) >= limit:
+                    break
+                yield RECORD_WORK
         return answers
 
     def _host(self, name: Name, type_: RdataType, host: str) -> Steps[list[Answer]]:
@@ -139,7 +151,9 @@ class Lookup:
     def _service(self, name: Name, type_: RdataType, service: str, tag: str, limit: int) -> Steps[list[Answer] | None]:
         answers: dict[object, Answer] = {}
         exists, alias = False, ""
-        for instance in self._healthy_instances(service, tag):
+        tags = {tag} if tag else set()
+        for each in self._shuffled_instances(service):
+            instance = None if each is None else (yield from self._if_healthy(each, tags))
             yield RECORD_WORK
             if instance is None:
                 continue
@@ -158,8 +172,8 @@ class Lookup:
             return (yield from self._host(name, type_, alias))
         return list(answers.values()) if exists else None
 
-    def _srv(self, name: Name, instance: Instance) -> Answer | None:
-        node, service, checks = instance
+    def _srv(self, name: Name, instance: _HealthyInstance) -> Answer | None:
+        node, service, is_passing = instance
         host = service.address or node.address
         if (address := _parse_ip(host)) is None:
             target = _parse_name(host)
@@ -167,27 +181,34 @@ class Lookup:
             target = self._name_of(address.packed.hex(), "addr")
         if target is None or not 0 <= service.port <= 0xFFFF:
             return None
-        weight = service.passing_weight if rows.worst_status(checks) == rows.PASSING else service.warning_weight
+        weight = service.passing_weight if is_passing else service.warning_weight
         record = _record(name, SRV(IN, RdataType.SRV, 1, max(0, min(weight, 0xFFFF)), service.port, target))
         return Answer([record], [] if address is None else [_address_record(target, address)])
 
-    def _healthy_instances(self, name: str, tag: str) -> Iterator[Instance | None]:
-        """Yield a service's instances in random order, and None in place of each that must not be returned."""
-        keys = rows.keys_under(self._table, rows.make_key(rows.SERVICES_BY_NAME, name))
+    def _shuffled_instances(self, name: str) -> Iterator[Service | None]:
+        """Yield a service's instances in random order, and None for each that was deleted since the first step."""
+        keys = rows.keys_under(self._state.table, rows.make_key(rows.SERVICES_BY_NAME, name))
         while keys:
             position = self._group.random.randrange(0, len(keys))
             keys[position], keys[-1] = keys[-1], keys[position]
-            reference = self._table.get(keys.pop())  # The row may have been deleted since the previous step.
-            row = None if reference is None else self._table.get(reference[1])
-            yield None if row is None else self._if_healthy(rows.decode_service(row[1]), tag)
+            reference = self._state.get(keys.pop())
+            row = None if reference is None else self._state.get(reference[1])
+            yield None if row is None else rows.decode_service(row[1])
 
-    def _if_healthy(self, service: rows.Service, tag: str) -> Instance | None:
-        node = rows.get_node(self._table, service.node)
-        if node is None or (tag and not rows.has_tag(service, tag)) or not self._can_see(service):
+    def _if_healthy(self, service: Service, tags: set[str]) -> Steps[_HealthyInstance | None]:
+        node = rows.get_node(self._state, service.node)
+        if node is None or not self._can_see(service) or not rows.has_tags(service, tags):
             return None
-        checks = rows.checks_of_service(self._table, node.name, "")
-        checks += rows.checks_of_service(self._table, node.name, service.id)
-        return None if rows.worst_status(checks) == rows.CRITICAL else Instance(node, service, checks)
+        is_passing = True
+        for owner in ("", service.id):
+            for check in rows.scan_checks(self._state, node.name, owner):
+                if check.status == rows.CRITICAL:
+                    return None
+                is_passing &= check.status != rows.WARNING
+                yield _ROW_WORK
+        # A deregistration between two steps would otherwise look like an instance without checks.
+        exists = self._state.get(rows.service_key(service.node, service.id)) is not None
+        return _HealthyInstance(node, service, is_passing) if exists else None
 
     def _can_read(self, resource: Resource, name: str) -> bool:
         return self._authorizer.allows(resource, name, "read")
@@ -211,17 +232,13 @@ class Lookup:
         except (dns.exception.DNSException, ValueError):
             return None
         for prefix in (rows.NODE_PREFIX, rows.SERVICE_PREFIX):
-            start = prefix
-            while keys := self._table.keys(start, prefix + b"\xff", TURN_WORK):
-                for key in keys:
-                    if (target := self._name_if_at(key, address)) is not None:
-                        return target
-                start = keys[-1] + b"\0"
-                yield len(keys)
+            for key, _, data in self._state.scan(prefix):
+                if (target := self._name_if_at(key, data, address)) is not None:
+                    return target
+                yield _ROW_WORK
         return None
 
-    def _name_if_at(self, key: bytes, address: IpAddress) -> Name | None:
-        _, data = self._table.get(key) or (0, b"")
+    def _name_if_at(self, key: bytes, data: bytes, address: IpAddress) -> Name | None:
         if key.startswith(rows.NODE_PREFIX):
             node = rows.decode_node(data)
             is_match = _is_same(node.address, address) and self._can_read("node", node.name)

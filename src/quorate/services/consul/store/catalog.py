@@ -12,7 +12,7 @@ whether its target existed.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from types import MappingProxyType
 from typing import ClassVar, Final
 
@@ -145,6 +145,7 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
                 return Failure(500, f'failed inserting check: Missing service registration on node "{name}"')
             if _is_protected_service(table, name, check.service_id):
                 return _owned_by_agent(f'service "{check.service_id}"', name)
+        yield ROW_WORK
     if failure := _check_copied_bytes(state, name, service, [check.service_id for check in command.checks]):
         return failure
     node = rows.get_node(table, name)
@@ -160,8 +161,7 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
             node = yield from _put_node(state, replace(command.node, is_agent=False), create_index)
     if service is not None:
         yield from _put_service(state, replace(service, node=node.name, is_managed=False))
-    for check in command.checks:
-        yield from _put_check(state, replace(check, node=node.name, is_managed=False))
+    yield from _put_checks(state, (replace(check, node=node.name, is_managed=False) for check in command.checks))
     return True
 
 
@@ -250,7 +250,7 @@ def set_agent_health(state: State, command: SetAgentHealth) -> Steps[bool | Fail
         return False
     status = PASSING if command.is_alive else CRITICAL
     output = "Agent alive and reachable" if command.is_alive else "Agent not live or unreachable"
-    yield from _put_check(state, Check(node.name, SERF_CHECK_ID, "Serf Health Status", status, output))
+    yield from _put_checks(state, [Check(node.name, SERF_CHECK_ID, "Serf Health Status", status, output)])
     return True
 
 
@@ -268,13 +268,14 @@ def add_service(state: State, command: AddService) -> Steps[bool | Failure]:
     if failure := _check_copied_bytes(state, node.name, service, [service.id] * len(command.checks)):
         return failure
     yield from _put_service(state, replace(service, node=node.name, is_managed=True))
-    for check in command.checks:
-        yield from _put_managed_check(state, replace(check, node=node.name, service_id=service.id))
+    checks = (replace(check, node=node.name, service_id=service.id) for check in command.checks)
+    yield from _put_checks(state, (_as_managed(state, check) for check in checks))
     if command.replace_checks:
         kept_ids = {rows.fold_case(check.id) for check in command.checks}
-        for check in _scan_checks(state, node.name, service.id):
+        for check in rows.scan_checks(state, node.name, service.id):
             if rows.fold_case(check.id) not in kept_ids and check.type != MAINTENANCE:
                 yield from _delete_check(state, check)
+            yield ROW_WORK
     return True
 
 
@@ -289,7 +290,7 @@ def add_check(state: State, command: AddCheck) -> Steps[bool | Failure]:
             return Failure(500, f'ServiceID "{check.service_id}" does not exist')
     if failure := _check_reserved_ids("", (check,)):
         return failure
-    yield from _put_managed_check(state, replace(check, node=node.name))
+    yield from _put_checks(state, [_as_managed(state, replace(check, node=node.name))])
     return True
 
 
@@ -307,7 +308,7 @@ def update_check(state: State, command: UpdateCheck) -> Steps[bool | Failure]:
     check = rows.get_check(state.table, command.node, command.check_id)
     if check is None or not check.is_managed or command.if_modify_index not in (0, check.modify_index):
         return False
-    yield from _put_check(state, replace(check, status=command.status, output=command.output))
+    yield from _put_checks(state, [replace(check, status=command.status, output=command.output)])
     return True
 
 
@@ -330,11 +331,11 @@ def _check_reserved_ids(service_id: str, checks: tuple[Check, ...]) -> Failure |
     return None
 
 
-def _put_managed_check(state: State, check: Check) -> Steps[None]:
+def _as_managed(state: State, check: Check) -> Check:
     old = rows.get_check(state.table, check.node, check.id)
     if old is not None and old.is_managed:
         check = replace(check, status=old.status, output=old.output)
-    yield from _put_check(state, replace(check, is_managed=True))
+    return replace(check, is_managed=True)
 
 
 # --- rows ----------------------------------------------------------------------------------------
@@ -370,7 +371,7 @@ def _delete_node(state: State, name: str) -> Steps[bool]:
         return False
     for _, _, data in state.scan(rows.make_key(rows.SERVICE_PREFIX, name)):
         yield from _delete_service(state, rows.decode_service(data))
-    for check in _scan_checks(state, name, ""):
+    for check in rows.scan_checks(state, name, ""):
         yield from _delete_check(state, check)
     yield from sessions.invalidate_node(state, name)
     state.delete(rows.node_key(name))
@@ -396,14 +397,14 @@ def _put_service(state: State, service: Service) -> Steps[None]:
     if old is not None:
         if rows.fold_case(old.name) != rows.fold_case(service.name):
             _on_service_changed(state, old)
-        for check in _scan_checks(state, service.node, service.id):
-            yield from _put_check(state, check)  # This copies the new name and tags.
+        # This copies the new name and tags.
+        yield from _put_checks(state, rows.scan_checks(state, service.node, service.id))
 
 
 def _delete_service(state: State, service: Service | None) -> Steps[bool]:
     if service is None:
         return False
-    for check in _scan_checks(state, service.node, service.id):
+    for check in rows.scan_checks(state, service.node, service.id):
         yield from _delete_check(state, check)
     state.delete(rows.service_key(service.node, service.id))
     _unlink(state, rows.service_links(service))
@@ -426,8 +427,21 @@ def _on_service_changed(state: State, service: Service) -> None:
         _delete_index_rows(state, *index_keys)
 
 
-def _put_check(state: State, check: Check) -> Steps[None]:
-    """Store a check unless it is unchanged. Its node and its service must exist."""
+def _put_checks(state: State, checks: Iterable[Check]) -> Steps[None]:
+    """Store checks of one node. However many of them count against the whole node, its services are visited once."""
+    changed_node = ""
+    for check in checks:
+        if (yield from _put_check(state, check)):
+            changed_node = check.node
+    if changed_node:
+        yield from _touch_services(state, changed_node, rows.health_index_key)
+
+
+def _put_check(state: State, check: Check) -> Steps[bool]:
+    """Store a check unless it is unchanged, and return whether that changed the node's own checks.
+
+    Its node and its service must exist.
+    """
     service = rows.get_service(state.table, check.node, check.service_id) if check.service_id else None
     if service is not None:
         check = replace(check, service_id=service.id, service_name=service.name, service_tags=service.tags)
@@ -440,7 +454,7 @@ def _put_check(state: State, check: Check) -> Steps[None]:
         check = replace(check, create_index=old.create_index, modify_index=old.modify_index, status_index=status_index)
         if check == old:
             yield ROW_WORK
-            return
+            return False
     key = rows.check_key(check.node, check.id)
     state.put(key, encode(replace(check, modify_index=index)))
     links, old_links = rows.check_links(check), [] if old is None else rows.check_links(old)
@@ -453,6 +467,7 @@ def _put_check(state: State, check: Check) -> Steps[None]:
     yield from _on_check_changed(state, check)
     if check.status == CRITICAL:
         yield from sessions.invalidate_check(state, check.node, check.id)
+    return not check.service_id or (old is not None and not old.service_id)
 
 
 def _delete_check(state: State, check: Check | None) -> Steps[bool]:
@@ -461,22 +476,16 @@ def _delete_check(state: State, check: Check | None) -> Steps[bool]:
     state.delete(rows.check_key(check.node, check.id))
     _unlink(state, rows.check_links(check))
     yield from _on_check_changed(state, check)
+    if not check.service_id:
+        yield from _touch_services(state, check.node, rows.health_index_key)
     yield from sessions.invalidate_check(state, check.node, check.id)
     return True
-
-
-def _scan_checks(state: State, node: str, service_id: str) -> Iterator[Check]:
-    """Yield the checks of an instance, or of the node itself. The caller may change them meanwhile."""
-    for _, _, key in state.scan(rows.make_key(rows.CHECKS_BY_SERVICE, node, service_id)):
-        yield rows.decode_check(rows.data_of(state.table, key))
 
 
 def _on_check_changed(state: State, check: Check) -> Steps[None]:
     _touch(state, rows.CHECKS_INDEX_KEY, rows.node_checks_index_key(check.node))
     if check.service_id:
         _touch(state, rows.health_index_key(check.service_name))
-    else:
-        yield from _touch_services(state, check.node, rows.health_index_key)
     yield 4 * ROW_WORK
 
 

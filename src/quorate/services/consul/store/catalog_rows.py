@@ -12,12 +12,14 @@ index of the latest such deletion, which is never lower than the index of the de
 from __future__ import annotations
 
 import unicodedata
+from collections.abc import Iterator, Set
 from functools import cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final
 
 import msgspec
 
 from quorate.services.common.table import Table
+from quorate.services.consul.store.state import RowSource
 
 PASSING: Final = "passing"
 WARNING: Final = "warning"
@@ -114,23 +116,13 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
     """The index at which `status` last changed."""
 
 
-class Instance(NamedTuple):
-    """A service instance with its node and all checks that count against it: first the node's, then its own."""
-
-    node: Node
-    service: Service
-    checks: list[Check]
-
-
-EncodedInstance: TypeAlias = tuple[bytes, bytes, list[bytes], list[bytes]]
-"""A node, a service, the node's checks and the service's. The instances on one node share its list."""
-
 decode_node: Final = msgspec.msgpack.Decoder(Node).decode
 decode_service: Final = msgspec.msgpack.Decoder(Service).decode
 decode_check: Final = msgspec.msgpack.Decoder(Check).decode
 
 # --- keys ----------------------------------------------------------------------------------------
 
+CATALOG_PREFIX: Final = b"c"
 NODE_PREFIX: Final = b"cn"
 SERVICE_PREFIX: Final = b"cs"
 CHECK_PREFIX: Final = b"cc"
@@ -232,7 +224,7 @@ def result_index(table: Table, index_key: bytes) -> int:
     return 1 if row is None else row[0]
 
 
-def get_node(table: Table, node: str) -> Node | None:
+def get_node(table: Table | RowSource, node: str) -> Node | None:
     row = table.get(node_key(node))
     return None if row is None else decode_node(row[1])
 
@@ -252,14 +244,19 @@ def nodes_with_id(table: Table, node_id: str) -> list[Node]:
     return [decode_node(data) for data in _follow(table, make_key(NODES_BY_ID, node_id))]
 
 
-def checks_of_service(table: Table, node: str, service_id: str) -> list[Check]:
-    """Return an instance's own checks or, if `service_id` is empty, the node's own checks."""
-    return [decode_check(data) for data in _follow(table, make_key(CHECKS_BY_SERVICE, node, service_id))]
+def scan_checks(source: RowSource, node: str, service_id: str) -> Iterator[Check]:
+    """Yield an instance's own checks or, if `service_id` is empty, the node's. They may change meanwhile.
+
+    Their number is not limited, so the caller must work in steps.
+    """
+    for _, _, key in source.scan(make_key(CHECKS_BY_SERVICE, node, service_id)):
+        yield decode_check(data_of(source, key))
 
 
-def services_named(table: Table, name: str, *node: str) -> list[Service]:
-    """Return the instances of a service, ordered by node and ID. If a node is given, return only those on it."""
-    return [decode_service(data) for data in _follow(table, make_key(SERVICES_BY_NAME, name, *node))]
+def scan_services(source: RowSource, name: str, *node: str) -> Iterator[Service]:
+    """Yield the instances of a service, ordered by node and ID. If a node is given, yield only those on it."""
+    for _, _, key in source.scan(make_key(SERVICES_BY_NAME, name, *node)):
+        yield decode_service(data_of(source, key))
 
 
 def managed_services_with_id(table: Table, service_id: str) -> list[Service]:
@@ -272,41 +269,15 @@ def managed_checks_with_id(table: Table, check_id: str) -> list[Check]:
     return [decode_check(data) for data in _follow(table, make_key(MANAGED_CHECKS_BY_ID, check_id))]
 
 
-def instances(table: Table, name: str) -> list[Instance]:
-    """Return the instances of a service with their nodes and checks, ordered by node and ID."""
-    return [decode_instance(encoded) for encoded in encoded_instances(table, name)]
-
-
-def encoded_instances(table: Table, name: str, *, with_checks: bool = True) -> list[EncodedInstance]:
-    """Return the rows of `instances`. Fetching them is quick, and they can be decoded after the table has changed."""
-    result: list[EncodedInstance] = []
-    last_node, node_data = b"", b""
-    node_checks: list[bytes] = []
-    for key in _scan(table, make_key(SERVICES_BY_NAME, name)):
-        node_and_id = key[len(SERVICE_PREFIX) :]
-        node = node_and_id[: node_and_id.index(0) + 1]
-        if node != last_node:
-            last_node, node_data = node, data_of(table, NODE_PREFIX + node)
-            node_checks = _follow(table, CHECKS_BY_SERVICE + node + b"\0") if with_checks else []
-        checks = _follow(table, CHECKS_BY_SERVICE + node_and_id) if with_checks else []
-        result.append((node_data, data_of(table, key), node_checks, checks))
-    return result
-
-
-def decode_instance(encoded: EncodedInstance) -> Instance:
-    node, service, node_checks, checks = encoded
-    return Instance(decode_node(node), decode_service(service), [decode_check(data) for data in node_checks + checks])
-
-
 def worst_status(checks: list[Check]) -> str:
     """Return the combined status of checks. Without checks it is passing."""
     statuses = {check.status for check in checks}
     return CRITICAL if CRITICAL in statuses else WARNING if WARNING in statuses else PASSING
 
 
-def has_tag(service: Service, tag: str) -> bool:
-    """Return whether an instance has a tag, ignoring case."""
-    return fold_case(tag) in [fold_case(own) for own in service.tags]
+def has_tags(service: Service, folded_tags: Set[str]) -> bool:
+    """Return whether an instance has all of these tags, which have passed through `fold_case`."""
+    return not folded_tags or folded_tags <= set(map(fold_case, service.tags))
 
 
 def keys_under(table: Table, prefix: bytes) -> list[bytes]:
@@ -321,7 +292,7 @@ def _follow(table: Table, prefix: bytes) -> list[bytes]:
     return [data_of(table, key) for key in _scan(table, prefix)]
 
 
-def data_of(table: Table, key: bytes) -> bytes:
+def data_of(table: Table | RowSource, key: bytes) -> bytes:
     row = table.get(key)
     assert row is not None
     return row[1]

@@ -64,9 +64,9 @@ def delete_tree(state: State, command: DeleteTree) -> Steps[bool]:
     leaves_tombstones = state.count(prefix) <= state.max_tombstones
     if not leaves_tombstones:
         kv_rows.TOMBSTONES.raise_floor(state, state.next_index)
-    for key, _, data in state.scan(prefix):
+    for key, _, _ in state.scan(prefix):
         kv_rows.delete_entry(state, key[len(kv_rows.ENTRIES) :].decode(), leaves_tombstone=leaves_tombstones)
-        yield kv_rows.DELETE_WORK + (len(data) >> 12)
+        yield kv_rows.DELETE_WORK
     return True
 
 

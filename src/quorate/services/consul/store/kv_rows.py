@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.services.consul.store.state import ROW_WORK, State, encode
+from quorate.services.consul.store.state import ROW_WORK, RowSource, State, encode
 
 ENTRIES: Final = b"kv"
 LOCKS: Final = b"kl"
@@ -93,12 +93,12 @@ def row_key(key: str) -> bytes:
     return ENTRIES + key.encode()
 
 
-def get_entry(state: State, key: str) -> Entry | None:
+def get_entry(state: RowSource, key: str) -> Entry | None:
     row = state.get(row_key(key))
     return None if row is None else decode_entry(row[1])
 
 
-def modify_index(state: State, key: str) -> int:
+def modify_index(state: RowSource, key: str) -> int:
     """Return the ModifyIndex of a key, or 0 if it does not exist."""
     return state.index_of(row_key(key))
 

@@ -222,7 +222,7 @@ def _invalidate(state: State, session_id: str) -> Steps[None]:
             state.put(_DELAYS + key.encode())
             state.put(_DELAYS_BY_SESSION + (session.id + key).encode())
             has_delayed_keys = True
-        yield kv_rows.DELETE_WORK + 2 * ROW_WORK + (len(old.value) >> 11)
+        yield kv_rows.DELETE_WORK + 2 * ROW_WORK
     if has_delayed_keys:
         state.put(timer_key(-session.create_index), encode(Timer(session.id, delay_ms)))
 

@@ -9,13 +9,13 @@ a counter and not the position in the log, so it keeps growing when a backup is 
 
 An area's module declares its commands as subclasses of `Command`, and exports `HANDLERS`, which maps each of them to a
 function of the `State` and the command. The function returns the result, or a `Failure`. If it may touch many rows, it
-is a generator (`Steps`) that yields about `ROW_WORK` for each of them.
+is a generator (`Steps`) that yields about `ROW_WORK` for each of them. The store adds work for the bytes that it reads.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -26,6 +26,8 @@ FIRST_INDEX: Final = 1
 """The index of the empty store. Clients treat 0 as "do not block"."""
 ROW_WORK: Final = 3
 """The work of writing one row, in the units of `Steps`."""
+READ_BYTES_PER_WORK: Final = 256
+"""Decoding this much of a row that consists of short strings, such as tags, takes about one unit of work."""
 MAX_TOMBSTONES: Final = 10_000
 _SCAN_BATCH_KEYS: Final = 256
 
@@ -51,6 +53,16 @@ def prefix_end(prefix: bytes) -> bytes | None:
     """Return the smallest key after all keys that start with `prefix`, or None if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+class RowSource(Protocol):
+    """The methods that read rows, which the `State` shares with a view of its past."""
+
+    def get(self, key: bytes) -> Row | None: ...
+
+    def index_of(self, key: bytes) -> int: ...
+
+    def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]: ...
 
 
 class State:

@@ -16,7 +16,7 @@ from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
 from quorate.services.consul.store import acl, catalog, events, kv, kv_rows, restore, sessions, txn
-from quorate.services.consul.store.state import Failure, Handlers, State, encode
+from quorate.services.consul.store.state import READ_BYTES_PER_WORK, Failure, Handlers, State, encode
 
 FORMAT_VERSION: Final = 1
 HANDLERS: Final[Handlers] = MappingProxyType(
@@ -71,13 +71,14 @@ class ConsulStore(State):
         if self._steps is None:
             self.time_ms = time_ms
         results: list[Any] = []
-        work = 0
+        table = self.table
+        work, start_bytes = 0, table.read_bytes
         for data in commands:
             result = self._steps or self._start(data)
             if isinstance(result, GeneratorType):
                 self._steps = steps = result
                 try:
-                    while work < STEP_ITEMS:
+                    while work + (table.read_bytes - start_bytes) // READ_BYTES_PER_WORK < STEP_ITEMS:
                         work += next(steps)
                     return results
                 except StopIteration as stop:

@@ -14,11 +14,11 @@ import msgspec
 
 from quorate.common.runtime.steps import Steps
 from quorate.services.consul.store import kv, kv_rows, sessions
-from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
+from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, RowSource, State
 
 MAX_RESULTS: Final = 10_000
 MAX_RESULT_BYTES: Final = 8 << 20
-"""These limit the entries that one transaction reads, because its response is built in one step."""
+"""These limit the entries that one transaction reads, because every replica holds them in memory."""
 WRITE_VERBS: Final = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree"})
 
 
@@ -70,7 +70,7 @@ def apply_transaction(state: State, command: Transaction) -> Steps[Outcome]:
     if outcome.errors:
         return outcome
     state.begin()
-    outcome = yield from run_operations(state, command.operations)
+    outcome = yield from _run_operations(state, command.operations)
     if outcome.errors:
         yield from state.roll_back()
     else:
@@ -78,27 +78,41 @@ def apply_transaction(state: State, command: Transaction) -> Steps[Outcome]:
     return outcome
 
 
-def run_operations(state: State, operations: Sequence[Operation]) -> Steps[Outcome]:
-    """Run operations without rolling back. If none has a verb in `WRITE_VERBS`, this only reads."""
+def _run_operations(state: State, operations: Sequence[Operation]) -> Steps[Outcome]:
     outcome = Outcome()
     for position, operation in enumerate(operations):
         error = None
-        if operation.verb == "get-tree":
-            error = yield from _get_tree(state, operation.key, outcome)
-        elif operation.verb == "delete-tree":
+        if operation.verb == "delete-tree":
             yield from kv.delete_tree(state, kv.DeleteTree(operation.key))
-        elif (run := _VERBS.get(operation.verb)) is None:
-            error = f"unknown KV verb {quote(operation.verb)}"
+        elif (write := _WRITES.get(operation.verb)) is not None:
+            error = write(state, operation) or _add_result(state, operation, outcome)
         else:
-            error = run(state, operation) or _add_result(state, operation, outcome)
+            error = yield from _read(state, operation, outcome)
         if error is not None:
             outcome.errors.append((position, error))
-        row = state.get(kv_rows.row_key(operation.key))
-        yield 2 * ROW_WORK + (0 if row is None else len(row[1]) >> 12)
+        yield 2 * ROW_WORK
     return outcome
 
 
-def _add_result(state: State, operation: Operation, outcome: Outcome) -> str | None:
+def run_reads(rows: RowSource, operations: Sequence[Operation]) -> Steps[Outcome]:
+    """Run operations of which none has a verb in `WRITE_VERBS`."""
+    outcome = Outcome()
+    for position, operation in enumerate(operations):
+        if (error := (yield from _read(rows, operation, outcome))) is not None:
+            outcome.errors.append((position, error))
+        yield ROW_WORK
+    return outcome
+
+
+def _read(rows: RowSource, operation: Operation, outcome: Outcome) -> Steps[str | None]:
+    if operation.verb == "get-tree":
+        return (yield from _get_tree(rows, operation.key, outcome))
+    if (read := _READS.get(operation.verb)) is None:
+        return f"unknown KV verb {quote(operation.verb)}"
+    return read(rows, operation) or _add_result(rows, operation, outcome)
+
+
+def _add_result(state: RowSource, operation: Operation, outcome: Outcome) -> str | None:
     """Add the operation's key to the results if it exists. Only the verbs that get a key return its value."""
     key = operation.key
     entry = kv_rows.get_entry(state, key)
@@ -109,11 +123,11 @@ def _add_result(state: State, operation: Operation, outcome: Outcome) -> str | N
     return outcome.add(key, entry, kv_rows.modify_index(state, key))
 
 
-def _get_tree(state: State, prefix: str, outcome: Outcome) -> Steps[str | None]:
+def _get_tree(state: RowSource, prefix: str, outcome: Outcome) -> Steps[str | None]:
     for key, modify_index, data in state.scan(kv_rows.row_key(prefix)):
         if error := outcome.add(key[len(kv_rows.ENTRIES) :].decode(), kv_rows.decode_entry(data), modify_index):
             return error
-        yield ROW_WORK + (len(data) >> 12)
+        yield ROW_WORK
     return None
 
 
@@ -149,15 +163,15 @@ def _unlock(state: State, operation: Operation) -> str | None:
     return None
 
 
-def _get(state: State, operation: Operation) -> str | None:
+def _get(state: RowSource, operation: Operation) -> str | None:
     return None if kv_rows.modify_index(state, operation.key) else f"key {quote(operation.key)} doesn't exist"
 
 
-def _check_not_exists(state: State, operation: Operation) -> str | None:
+def _check_not_exists(state: RowSource, operation: Operation) -> str | None:
     return f"key {quote(operation.key)} exists" if kv_rows.modify_index(state, operation.key) else None
 
 
-def _check_index(state: State, operation: Operation) -> str | None:
+def _check_index(state: RowSource, operation: Operation) -> str | None:
     key, index = quote(operation.key), kv_rows.modify_index(state, operation.key)
     if not index:
         return f"failed to check index, key {key} doesn't exist"
@@ -166,7 +180,7 @@ def _check_index(state: State, operation: Operation) -> str | None:
     return None
 
 
-def _check_session(state: State, operation: Operation) -> str | None:
+def _check_session(state: RowSource, operation: Operation) -> str | None:
     key, entry = quote(operation.key), kv_rows.get_entry(state, operation.key)
     if entry is None:
         return f"failed to check session, key {key} doesn't exist"
@@ -176,7 +190,7 @@ def _check_session(state: State, operation: Operation) -> str | None:
     return None
 
 
-_VERBS: Final[Mapping[str, Callable[[State, Operation], str | None]]] = MappingProxyType(
+_WRITES: Final[Mapping[str, Callable[[State, Operation], str | None]]] = MappingProxyType(
     {
         "set": _set,
         "cas": _set,
@@ -184,6 +198,10 @@ _VERBS: Final[Mapping[str, Callable[[State, Operation], str | None]]] = MappingP
         "unlock": _unlock,
         "delete": _delete,
         "delete-cas": _delete,
+    }
+)
+_READS: Final[Mapping[str, Callable[[RowSource, Operation], str | None]]] = MappingProxyType(
+    {
         "get": _get,
         "get-or-empty": lambda _state, _operation: None,
         "check-not-exists": _check_not_exists,
@@ -191,6 +209,6 @@ _VERBS: Final[Mapping[str, Callable[[State, Operation], str | None]]] = MappingP
         "check-session": _check_session,
     }
 )
-"""The verbs for a single key. Each function returns its error, or None."""
+"""These two hold the verbs for a single key. Each function returns its error, or None."""
 
 HANDLERS: Final[Handlers] = MappingProxyType({Transaction: apply_transaction})

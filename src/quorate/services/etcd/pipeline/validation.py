@@ -19,6 +19,10 @@ TOTAL_OPS_FACTOR: Final = 16
 etcd limits only the longest path through the nesting, which allows 1.5 MiB of operations. Validating that many would
 stall the event loop.
 """
+MAX_UNCOUNTED_BYTES: Final = 16 << 10
+"""A transaction of this size is quick to decode, whatever it contains."""
+_FIELDS_PER_OP: Final = 4
+"""An operation is two fields on the wire. The rest is room for fields that a newer client may add."""
 _LAST_SORT_ORDER: Final = max(RangeRequest.SortOrder.values())
 _LAST_SORT_TARGET: Final = max(RangeRequest.SortTarget.values())
 
@@ -59,6 +63,50 @@ def check_txn(request: TxnRequest, max_ops: int) -> EtcdError | None:
     return None
 
 
+def has_too_many_fields(message: bytes, max_ops: int) -> bool:
+    """Return whether an encoded transaction has far more operations than `check_txn` allows.
+
+    Decoding 750,000 empty operations takes 40 ms and 100 MB, and any client can send them without credentials. A
+    malformed message is left to the decoder, which stops at the error.
+    """
+    if len(message) <= MAX_UNCOUNTED_BYTES:
+        return False
+    remaining = _FIELDS_PER_OP * TOTAL_OPS_FACTOR * max_ops
+    pending = [(0, len(message), True)]
+    while pending:
+        position, end, is_txn = pending.pop()
+        while position < end:
+            remaining -= 1
+            if remaining < 0:
+                return True
+            tag, position = _read_varint(message, position, end)
+            wire_type = tag & 7
+            if wire_type == 0:
+                position = _read_varint(message, position, end)[1]
+            elif wire_type in (1, 5):
+                position += 8 if wire_type == 1 else 4
+            elif wire_type == 2:
+                size, position = _read_varint(message, position, end)
+                # Fields 2 and 3 of a transaction are operations, and field 4 of an operation is a transaction.
+                if tag >> 3 in ((2, 3) if is_txn else (4,)):
+                    pending.append((position, min(position + size, end), not is_txn))
+                position += size
+    return False
+
+
+def _read_varint(message: bytes, position: int, end: int) -> tuple[int, int]:
+    """Return a varint and the position after it, or 0 and `end` if it is malformed."""
+    value = shift = 0
+    while position < end and shift < 70:
+        byte = message[position]
+        value |= (byte & 0x7F) << shift
+        position += 1
+        if byte < 0x80:
+            return value, position
+        shift += 7
+    return 0, end
+
+
 def is_serializable(request: TxnRequest) -> bool:
     """Return whether a read-only transaction consists entirely of serializable ranges, and so needs no read index."""
     operations = [op for branch in (request.success, request.failure) for op in branch]
@@ -79,12 +127,13 @@ class _TxnValidator:
         return self._put_count > 0 and (self._has_deletes or self._put_count > len(self._put_keys))
 
     def check(self, txn: TxnRequest, max_ops: int) -> EtcdError | None:
-        # Slicing is faster than iterating over a repeated protobuf field, which ends with an expensive `IndexError`.
-        compares, success, failure = txn.compare[:], txn.success[:], txn.failure[:]
-        longest = max(len(compares), len(success), len(failure))
-        self._remaining_ops -= len(compares) + len(success) + len(failure)
+        counts = len(txn.compare), len(txn.success), len(txn.failure)
+        longest = max(counts)
+        self._remaining_ops -= sum(counts)
         if longest > max_ops or self._remaining_ops < 0:
             return EtcdError.TOO_MANY_OPS
+        # Slicing is faster than iterating over a repeated protobuf field, which ends with an expensive `IndexError`.
+        compares, success, failure = txn.compare[:], txn.success[:], txn.failure[:]
         if compares and not all(compare.key for compare in compares):
             return EtcdError.EMPTY_KEY
         for op in success + failure:

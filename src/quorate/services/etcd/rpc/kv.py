@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from quorate.net.grpc.api import Call
+from quorate.net.grpc.api import Call, Method, UnaryMethod
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
     CompactionRequest,
@@ -23,6 +23,7 @@ from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.store.txn import is_read_only
 
 _KEY_FIELD_TAG = 0x0A
+_TXN_PATH = "/etcdserverpb.KV/Txn"
 
 
 class KvServer:
@@ -43,7 +44,7 @@ class KvServer:
             "/etcdserverpb.KV/Range": self.range,
             "/etcdserverpb.KV/Put": self.put,
             "/etcdserverpb.KV/DeleteRange": self.delete_range,
-            "/etcdserverpb.KV/Txn": self.txn,
+            _TXN_PATH: self.txn,
             "/etcdserverpb.KV/Compact": self.compact,
         }
 
@@ -94,6 +95,20 @@ class KvServer:
                 else self._read_queue.add_linearizable
             )
             enqueue(call, request, self._store.txn, len(message))
+
+
+def limit_txn_size(methods: Mapping[str, Method], max_txn_ops: int) -> Mapping[str, Method]:
+    """Return `methods` with a Txn that refuses a huge number of operations before any interceptor decodes them."""
+    txn = methods[_TXN_PATH]
+    assert isinstance(txn, UnaryMethod)
+
+    def handle(call: Call, message: bytes) -> None:
+        if validation.has_too_many_fields(message, max_txn_ops):
+            call.fail(*EtcdError.TOO_MANY_OPS.value)
+        else:
+            txn.handle(call, message)
+
+    return {**methods, _TXN_PATH: UnaryMethod(handle)}
 
 
 def _accept_or_fail(call: Call, error: EtcdError | None) -> bool:

@@ -18,6 +18,8 @@ from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.watcher_group import Watcher, WatchFilter, WatchStreamState
 
 RANGE_IS_EMPTY: Final = "mvcc: watcher range is empty"
+MAX_FILTERS: Final = 1_000
+"""There are only two kinds, but a request has room for a million repetitions, which would take 100 ms to search."""
 _NOPUT: Final = pb.WatchCreateRequest.NOPUT
 _NODELETE: Final = pb.WatchCreateRequest.NODELETE
 DUPLICATE_WATCH_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -106,6 +108,9 @@ class WatchStream(WatchStreamState):
             self._manager.reject(self, DUPLICATE_WATCH_ID)
             return
         filters = request.filters
+        if len(filters) > MAX_FILTERS:
+            self._manager.reject(self, f"quorate: a watch has at most {MAX_FILTERS} filters, not {len(filters)}")
+            return
         wants_puts, wants_deletes = (_NOPUT not in filters, _NODELETE not in filters) if filters else (True, True)
         watch_filter = WatchFilter(key, end, request.prev_kv, wants_puts, wants_deletes)
         self._manager.create(

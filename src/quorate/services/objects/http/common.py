@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
+from itertools import accumulate
 from types import MappingProxyType
 from typing import Final
 from urllib.parse import parse_qsl, quote
@@ -27,6 +29,8 @@ MAX_CONCURRENT_LISTS: Final = 2
 """This limit applies per consistency level, so that strong lists that wait for a leader do not block the others."""
 LIST_READ_BATCH_SIZE: Final = 50
 """The number of objects that a list reads in one event loop iteration, which takes about a millisecond."""
+MAX_PAGE_BYTES: Final = 4 << 20
+"""A page ends with the object that reaches this size. 1,000 objects could have a gigabyte."""
 LIST_TIME_FRACTION: Final = 0.95
 """The fraction of a list's remaining time that each step may use, so that its error can name the shard."""
 
@@ -96,10 +100,18 @@ class ListQuery:
         self.after = parameters.get("after", "")
         self.limit = int(limit)
 
+    def next_batch(self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult]) -> Sequence[str]:
+        """Return the keys to read next, given the results so far. There are none once the page is complete."""
+        size_bytes = sum([len(state.value) for state in states])
+        return () if size_bytes >= MAX_PAGE_BYTES else keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
+
     def encode_page(
         self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult], has_more: bool
     ) -> bytes:
-        """Return the response body, given the result of reading each key."""
+        """Return the response body, given the results of reading the first keys."""
+        sizes = [*accumulate([len(state.value) for state in states])]
+        count = min(len(states), bisect_left(sizes, MAX_PAGE_BYTES) + 1)
+        keys, states, has_more = keys[:count], states[:count], has_more or count < len(keys)
         objects = [
             {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
             for key, state in zip(keys, states, strict=True)

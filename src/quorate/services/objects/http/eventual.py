@@ -34,7 +34,6 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
 from quorate.services.objects.execution.result import await_result
 from quorate.services.objects.http.common import (
-    LIST_READ_BATCH_SIZE,
     MAX_CONCURRENT_LISTS,
     READ_FIELDS,
     CallOptions,
@@ -168,8 +167,8 @@ class EventualRoutes:
 
         states: list[EventualResult] = []
         observed = page.observed
-        while len(states) < len(page.keys):
-            results = await asyncio.gather(*map(read, page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]))
+        while batch := query.next_batch(page.keys, states):
+            results = await asyncio.gather(*map(read, batch))
             for state in results:
                 if state.problem is not None:
                     return state  # fail instead of returning an incomplete list

@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from functools import lru_cache, partial
+from functools import lru_cache, partial, reduce
 from http import HTTPStatus
 from typing import Final, Protocol
 from urllib.parse import unquote
@@ -73,7 +73,6 @@ from quorate.services.objects.execution.result import (
 from quorate.services.objects.http.audit import with_audit_log
 from quorate.services.objects.http.common import (
     DEFAULT_TIMEOUT_S,
-    LIST_READ_BATCH_SIZE,
     MAX_CONCURRENT_LISTS,
     READ_FIELDS,
     CallOptions,
@@ -509,8 +508,7 @@ class HttpListener:
             # Read states that are at least as recent as the list of keys.
             read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
         states: list[RequestResult] = []
-        while len(states) < len(page.keys):
-            batch = page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
+        while batch := query.next_batch(page.keys, states):
             read = partial(self._executor.submit_call, read_options=read_options, timeout_s=step_timeout_s(deadline_s))
             results = await asyncio.gather(
                 *(await_result(partial(read, ObjectName(query.type_name, key), READ_FIELDS)) for key in batch)
@@ -518,8 +516,8 @@ class HttpListener:
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":
                     return _to_response(state, contexts)  # fail instead of returning an incomplete list
-            for state_token in dict.fromkeys([state.token for state in results]):
-                token = token.merge(state_token)
+            # The client's token may be long, so it is merged only once for each batch.
+            token = token.merge(reduce(SessionToken.merge, dict.fromkeys([state.token for state in results])))
             states += results
         result = replace(page.result, token=token)
         if read_options.level is ConsistencyLevel.EVENTUAL:

@@ -128,7 +128,7 @@ class TaskManager:
     async def list(self, query: TaskQuery, access: TaskAccess, timeout_s: float) -> TaskPage:
         """Return a page of tasks. Raises `TaskRequestError` if a shard cannot be read."""
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        after, infos = query.after, list[TaskInfo]()
+        after, infos, body_bytes = query.after, list[TaskInfo](), 0
         for _ in range(MAX_SCANS_PER_PAGE):
             request = ScanTasks(
                 after.encode() + b"\0", _END_OF_IDS, MAX_SCAN_ROWS, query.state == "failed", STRONG_READ
@@ -136,9 +136,10 @@ class TaskManager:
             tasks, last_key = await self._scan(request, deadline_s)
             for key, task in tasks.items():
                 if query.state in (None, _state_of(task)) and access.may_see(task):
-                    if len(infos) == query.limit:
+                    if len(infos) == query.limit or body_bytes >= MAX_SCAN_BYTES:
                         return TaskPage(infos, infos[-1].id)
                     infos.append(_describe(key, task))
+                    body_bytes += len(task.spec.body)
             if last_key is None:
                 return TaskPage(infos, None)
             after = last_key.decode()

@@ -20,7 +20,8 @@ and the newest replaces the others.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain
 from typing import Final, Generic, TypeVar
 
 from quorate.common.runtime.memory import WATCHES, MemoryBudget
@@ -45,6 +46,10 @@ WATCH_OVERHEAD_BYTES: Final = 600
 """Approximate memory that a watch uses in addition to its path."""
 WATCH_MEMORY: Final = WATCHES._replace(share=2 * WATCHES.share)
 """Twice the usual share, because ZooKeeper clients that cache a subtree often set watches on each of its znodes."""
+_DELIVERIES_PER_WORK_UNIT: Final = 64
+"""A call of `apply` then causes about 16,000 deliveries of an event to a connection, which take about 5 ms."""
+_DELIVERIES_PER_LOOKUP: Final = 4
+_ACL_BYTES_PER_DELIVERY: Final = 64
 
 
 class WatchKind(enum.IntEnum):
@@ -150,15 +155,28 @@ class WatchManager(Generic[W]):
         watchers = (self._child if event_type == NODE_CHILDREN_CHANGED else self._data).pop_watchers(path)
         extra_watchers: Iterable[W] = self._child.pop_watchers(path) if event_type == NODE_DELETED else ()
         if self._persistent.by_path or self._recursive.by_path:
-            extra_watchers = [*extra_watchers, *self._persistent_watchers(event_type, path)]
+            extra_watchers = [*extra_watchers, *chain.from_iterable(self._persistent_watchers(event_type, path))]
         return dict.fromkeys([*watchers, *extra_watchers]) if extra_watchers else watchers
 
-    def _persistent_watchers(self, event_type: int, path: bytes) -> Iterator[W]:
-        yield from self._persistent.by_path.get(path, ())
+    def delivery_estimator(self) -> Callable[[EventItem], int] | None:
+        """Implement `ZooKeeperStore.delivery_estimator`. One-time watches do not count, because each fires once."""
+        return self._estimate_delivery if self._persistent.by_path or self._recursive.by_path else None
+
+    def _estimate_delivery(self, event: EventItem) -> int:
+        event_type, path, acl = event
+        if event_type > NODE_CHILDREN_CHANGED:  # This is a session event.
+            return 0
+        groups = [*self._persistent_watchers(event_type, path)]
+        deliveries = sum(map(len, groups)) * (1 + len(acl) // _ACL_BYTES_PER_DELIVERY)
+        return (deliveries + _DELIVERIES_PER_LOOKUP * len(groups)) // _DELIVERIES_PER_WORK_UNIT
+
+    def _persistent_watchers(self, event_type: int, path: bytes) -> Iterator[Collection[W]]:
+        """Yield the watchers of `path`, and then those of each ancestor."""
+        yield self._persistent.by_path.get(path, ())
         if event_type == NODE_CHILDREN_CHANGED:
             return
         while path:
-            yield from self._recursive.by_path.get(path, ())
+            yield self._recursive.by_path.get(path, ())
             # Move to the parent. The root is the only path that ends with a slash.
             path = b"" if path == b"/" else path[: path.rindex(b"/")] or b"/"
 

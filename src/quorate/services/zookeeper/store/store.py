@@ -98,6 +98,11 @@ class ZooKeeperStore:
 
         Watchers are then notified over several event loop iterations, but still before they can read the change.
         """
+        self.delivery_estimator: Callable[[], Callable[[EventItem], int] | None] = lambda: None
+        """Returns a function that estimates the work of delivering an event on this node, or None if it is negligible.
+
+        A node with many watchers pauses more often than the others. That changes neither the state nor the replies.
+        """
         self._in_progress: Steps[Result] | None = None
         """The partly applied command that the next call of `apply` resumes."""
         self._counting: Steps[object] | None = None
@@ -141,6 +146,7 @@ class ZooKeeperStore:
         handlers = self._handlers
         tree, sessions, callers = self.tree, self.sessions, self._callers
         tree.extra_work = 0
+        estimate_delivery = self.delivery_estimator()
         if self._counting is not None and not self._continue_counting(self._counting):
             return results
         # The bytes before the previous command's body. Pipelined writes repeat them, so they are decoded only once.
@@ -187,6 +193,8 @@ class ZooKeeperStore:
                     self.zxid = zxid - 1
                     break
                 results.append(result)
+                if estimate_delivery is not None:
+                    tree.extra_work += sum(map(estimate_delivery, result[3]))
                 if tree.extra_work:
                     self._charge_extra_work()
                     if self._budget <= 0:
@@ -321,9 +329,26 @@ class ZooKeeperStore:
                 batch, size = [], 0
             batch.append(group)
             size += count
-        return (0, zxid, body, tuple(chain.from_iterable(batch)))
+        return (0, zxid, body, (yield from self._emit_excess(chain.from_iterable(batch))))
+
+    def _emit_excess(self, events: Iterable[EventItem]) -> Steps[tuple[EventItem, ...]]:
+        """Emit the first events until the rest can be delivered in one step, and return the rest."""
+        items, estimate_delivery = tuple(events), self.delivery_estimator()
+        if estimate_delivery is None:
+            return items
+        start = work = 0
+        for position, event in enumerate(items):
+            if work >= WORK_PER_APPLY:
+                yield from self._emit_batch(items[start:position])
+                start, work = position, 0
+            work += estimate_delivery(event)
+        self.tree.extra_work += work
+        return items[start:]
 
     def _emit_events(self, events: Iterable[EventItem]) -> Steps[None]:
+        yield from self._emit_batch((yield from self._emit_excess(events)))
+
+    def _emit_batch(self, events: Iterable[EventItem]) -> Steps[None]:
         """Pass events to `on_events` in a later `apply` call, so that the frontend handles earlier results first."""
         yield WORK_PER_APPLY
         assert self.tree.undo is not None
@@ -385,8 +410,9 @@ class ZooKeeperStore:
             for start in range(0, len(paths), EVENT_BATCH_SIZE // 2):
                 yield from self._emit_events(ephemeral_events(self.tree, paths[start : start + EVENT_BATCH_SIZE // 2]))
             paths = []
+        events = yield from self._emit_excess(ephemeral_events(self.tree, sorted(paths)))
         del self.sessions[session_id]
-        return (0, zxid, b"", (*ephemeral_events(self.tree, sorted(paths)), session_event(SESSION_ENDED, session_id)))
+        return (0, zxid, b"", (*events, session_event(SESSION_ENDED, session_id)))
 
     # --- snapshots and checksums ------------------------------------------------------------------------
 

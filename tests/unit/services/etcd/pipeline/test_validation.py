@@ -28,6 +28,23 @@ def test_validation_returns_expected_error(case: Case) -> None:
     assert CHECKS[type(case.request)](case.request) is case.error
 
 
+@pytest.mark.parametrize("item", [b"\x0a\0", b"\x12\0", b"\x1a\x02\x0a\0", b"\x7b\x7c\x12\x80\0"])
+@pytest.mark.parametrize("depth", [0, 3])
+def test_flood_of_operations_is_recognized_without_decoding(item: bytes, depth: int) -> None:
+    message = item * 100_000
+    for _ in range(depth):
+        message = bytes_field(3, bytes_field(4, message))
+    assert validation.has_too_many_fields(message, 128)
+
+
+def test_largest_valid_transaction_is_not_taken_for_a_flood() -> None:
+    puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"%d" % n, value=b"\x12\0" * 100)) for n in range(111)]
+    branch = pb.RequestOp(request_txn=pb.TxnRequest(success=puts))
+    message = pb.TxnRequest(success=[branch] * 9, failure=[branch] * 9).SerializeToString()
+    assert not validation.has_too_many_fields(message, 128)
+    assert not validation.has_too_many_fields(message[:-7] + b"\xff" * 20, 128)
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("case", [*VALIDATION_CASES, *EXECUTION_CASES], ids=lambda case: case.description)
 def test_real_etcd_returns_expected_error(case: Case, etcd: EtcdApiCluster) -> None:

@@ -204,6 +204,16 @@ def test_object_listing_is_paginated(raw_client: RawHttpClient, client: quorate.
         client.get(Note, "c")
 
 
+def test_page_of_large_objects_ends_early(raw_client: RawHttpClient, client: quorate.Objects) -> None:
+    keys = [f"large{number}" for number in range(7)]
+    for key in keys:
+        client.run(write, key, "x" * 900_000)
+    assert len(raw_client.request("GET", "/note")[1]["objects"]) == 5
+    assert [note.key for note in client.list(Note)] == keys
+    for key in keys:
+        client.delete(Note, key)
+
+
 def test_listing_respects_the_request_timeout(
     server: quorate.Server, raw_client: RawHttpClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

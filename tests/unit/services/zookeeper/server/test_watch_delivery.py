@@ -5,8 +5,23 @@ An event arrives exactly once, before any reply that reflects the change, and is
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from quorate.net.wire.zookeeper.errors import ErrorCode
-from quorate.net.wire.zookeeper.protocol import Delete, EventType, Op, PathAndMode, PathAndWatch, SetWatches
+from quorate.net.wire.zookeeper.protocol import (
+    Create,
+    Delete,
+    EventType,
+    Op,
+    PathAndMode,
+    PathAndWatch,
+    SetWatches,
+    pack_multi,
+)
+from quorate.services.zookeeper.server import watches
+from quorate.services.zookeeper.store.costs import WORK_PER_APPLY
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 
@@ -38,6 +53,38 @@ def test_event_precedes_any_reply_that_reflects_the_change() -> None:
                     else:
                         assert data_of(record) == (b"%d" % number if notified else b"%d" % (number - 1))
                 assert notified
+
+    on_simulated_loop(work)
+
+
+def test_many_persistent_watchers_get_the_events_of_one_batch_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "_DELIVERIES_PER_WORK_UNIT", 1)
+    paths = [b"/%03d" % number for number in range(300)]
+
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            writer, node = await RawClient.open(cluster.endpoints[0]), cluster.nodes[2]
+            watchers = [await RawClient.open(cluster.endpoints[1]) for _ in range(10)]
+            for watcher in watchers:
+                await watcher.call(1, Op.ADD_WATCH, PathAndMode(b"/", 1).encode())
+            counts, apply = list[int](), node.store.apply
+
+            def record(*arguments: Any) -> Any:
+                counts.append(node.frontend.counters.events)
+                return apply(*arguments)
+
+            monkeypatch.setattr(node.store, "apply", record)
+            await writer.call(1, Op.MULTI, pack_multi(tuple(Create(path, b"", flags=1) for path in paths[:200])))
+            writer.cork()
+            for xid, path in enumerate(paths[200:], 2):
+                writer.send_create(xid, path)
+            writer.send(200, Op.CLOSE_SESSION, b"")
+            writer.uncork()
+            expected = [(EventType.CREATED, path) for path in paths] + [(EventType.DELETED, p) for p in paths[:200]]
+            for watcher in watchers:
+                assert [await watcher.event() for _ in expected] == expected
+            counts.append(node.frontend.counters.events)
+            assert max(map(int.__sub__, counts[1:], counts)) <= 2 * WORK_PER_APPLY
 
     on_simulated_loop(work)
 

@@ -59,6 +59,7 @@ def _create_frontend(
     checker: StateHashChecker, store: ZooKeeperStore, group: Group, config: FrontendConfig
 ) -> ZooKeeperFrontend:
     frontend = ZooKeeperFrontend(store, group, config, SETTINGS)
+    store.delivery_estimator = lambda: None  # `ObservedStore` compares the points at which the replicas pause.
     frontend.expiry.max_expiries_per_tick = MAX_EXPIRIES_PER_TICK
     frontend.container_reaper = ObservedReaper(checker)
     frontend.container_reaper.scan_interval_ms = CONTAINER_SCAN_INTERVAL_MS

@@ -24,7 +24,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.common.security.outbound_policy import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.agent.check_runner import CheckRunner
-from quorate.services.consul.api.blocking import Found
+from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.definitions import (
     STATUSES,
     AgentCheckBody,
@@ -36,10 +36,10 @@ from quorate.services.consul.api.discovery.definitions import (
 from quorate.services.consul.api.discovery.json_forms import (
     Json,
     agent_check_json,
-    agent_health_json,
+    agent_health_check_json,
     agent_service_json,
 )
-from quorate.services.consul.api.discovery.listing import Source, data_under, find, parse_bool, require_tail, to_map
+from quorate.services.consul.api.discovery.listing import ROW_WORK, Listing, find, parse_bool, require_tail
 from quorate.services.consul.api.discovery.permissions import (
     NODE_MAINTENANCE_ID,
     SERVICE_MAINTENANCE_PREFIX,
@@ -47,6 +47,7 @@ from quorate.services.consul.api.discovery.permissions import (
     authorize_registration,
     may_write,
 )
+from quorate.services.consul.api.large_body import LargeBody
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog
@@ -56,6 +57,8 @@ from quorate.services.consul.store.state import State
 
 R = TypeVar("R", Service, Check)
 
+MAX_HEALTH_BYTES: Final = 8 << 20
+"""The limit for a response of /v1/agent/health, which is not streamed."""
 _HEALTH_STATUS: Final = MappingProxyType({PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503})
 
 
@@ -140,10 +143,10 @@ async def register_service(request: Request) -> Response:
 
 async def _prepare_registration(request: Request, service: Service | None, checks: list[Check]) -> None:
     """Refuse a registration that is not allowed, and restart the timers of the checks that it repeats."""
-    authorize_registration(request, service, checks)
+    await authorize_registration(request, service, checks)
     _require_allowed_targets(request, checks)
     await request.backend.component(CheckRunner).restart_timers(checks)
-    authorize_registration(request, service, checks)  # The rows that it replaces may have changed meanwhile.
+    await authorize_registration(request, service, checks)  # The rows that it replaces may have changed meanwhile.
 
 
 def _with_default_addresses(service: Service) -> Service:
@@ -280,20 +283,20 @@ async def _set_maintenance(request: Request, check: Check, is_enabled: bool) -> 
 def services(request: Request) -> HandlerResult:
     prefix = rows.make_key(rows.SERVICE_PREFIX, request.backend.node_name)
 
-    def items(source: Source) -> Iterator[Json | None]:
-        for service in map(rows.decode_service, data_under(source, prefix)):
+    def items(listing: Listing) -> Iterator[Json | None]:
+        for service in map(rows.decode_service, listing.data_under(prefix)):
             is_listed = service.is_managed and request.authorizer.allows("service", service.name, "read")
             yield agent_service_json(service) if is_listed else None
 
-    return _read_map(request, prefix, lambda source: to_map(request, items(source), "ID"))
+    return _read_map(request, prefix, lambda listing: listing.respond(items(listing), "ID"))
 
 
 def checks(request: Request) -> HandlerResult:
     prefix = rows.make_key(rows.CHECK_PREFIX, request.backend.node_name)
 
-    def items(source: Source) -> Iterator[Json | None]:
+    def items(listing: Listing) -> Iterator[Json | None]:
         allows = request.authorizer.allows
-        for check in map(rows.decode_check, data_under(source, prefix)):
+        for check in map(rows.decode_check, listing.data_under(prefix)):
             can_read = (
                 allows("service", check.service_name, "read")
                 if check.service_id
@@ -301,14 +304,12 @@ def checks(request: Request) -> HandlerResult:
             )
             yield agent_check_json(check) if check.is_managed and can_read else None
 
-    return _read_map(request, prefix, lambda source: to_map(request, items(source), "CheckID"))
+    return _read_map(request, prefix, lambda listing: listing.respond(items(listing), "CheckID"))
 
 
-def _read_map(request: Request, prefix: bytes, build: Callable[[Source], Steps[Any]]) -> HandlerResult:
+def _read_map(request: Request, prefix: bytes, build: Callable[[Listing], Steps[Any]]) -> HandlerResult:
     index_key = rows.node_index_key(request.backend.node_name)
-    return request.read(
-        lambda state: find(request, state, index_key, build, (prefix,)), can_block=False, has_index=False
-    )
+    return request.read(lambda state: find(request, state, index_key, prefix, build), can_block=False, has_index=False)
 
 
 def service(request: Request) -> HandlerResult:
@@ -331,14 +332,18 @@ def health_by_id(request: Request) -> HandlerResult:
     if not request.tail:
         raise ConsulError(500, "Bad request: Missing serviceID")
 
-    def query(state: State) -> Found:
+    def query(state: State) -> Found | Scan:
         found = _find_service(request, require_tail(request, "service ID"))
         if found is None:
             item = {"AggregatedStatus": CRITICAL, "Service": None, "Checks": None}
-            return _health(request, 404, f"ServiceId {quote(request.tail)} not found", item)
+            return Found(_health(request, 404, f"ServiceId {quote(request.tail)} not found", item), 0)
         request.authorizer.require("service", found.name, "read")
-        status, health = _service_health(state, found)
-        return _health(request, _HEALTH_STATUS[status], status, health)
+
+        def build(listing: Listing) -> Steps[Response]:
+            status = yield from _write_health(request, listing, found)
+            return _health(request, _HEALTH_STATUS[status], status, listing.body.finish())
+
+        return find(request, state, rows.health_index_key(found.name), rows.service_key(found.node, found.id), build)
 
     return request.read(query, can_block=False, has_index=False)
 
@@ -346,34 +351,53 @@ def health_by_id(request: Request) -> HandlerResult:
 def health_by_name(request: Request) -> HandlerResult:
     if not request.tail:
         raise ConsulError(500, "Bad request: Missing service Name")
+    name, node = require_tail(request, "service name"), request.backend.node_name
 
-    def query(state: State) -> Found:
-        name = require_tail(request, "service name")
-        request.authorizer.require("service", name, "read")
-        named = rows.services_named(state.table, name, request.backend.node_name)
-        results = [_service_health(state, each) for each in named if each.is_managed and each.name == name]
-        if not results:
+    def build(listing: Listing) -> Steps[Response]:
+        statuses: dict[str, None] = {}
+        listing.body.begin(b"[")
+        for each in rows.scan_services(listing.source, name, node):
+            if each.is_managed and each.name == name:
+                statuses[(yield from _write_health(request, listing, each))] = None
+            yield ROW_WORK
+        listing.body.end(b"]")
+        if not statuses:
             return _health(request, 404, f"ServiceName {quote(name)} Not Found", [])
-        status = max((status for status, _ in results), key=_HEALTH_STATUS.__getitem__)
-        return _health(request, _HEALTH_STATUS[status], status, [health for _, health in results])
+        status = max(statuses, key=_HEALTH_STATUS.__getitem__)
+        return _health(request, _HEALTH_STATUS[status], status, listing.body.finish())
+
+    def query(state: State) -> Found | Scan:
+        request.authorizer.require("service", name, "read")
+        prefix = rows.make_key(rows.SERVICES_BY_NAME, name, node)
+        return find(request, state, rows.health_index_key(name), prefix, build)
 
     return request.read(query, can_block=False, has_index=False)
 
 
-def _service_health(state: State, service: Service) -> tuple[str, Json]:
-    """Return the combined status of the managed checks of an instance and its node, and the JSON that shows them."""
-    own, of_node = (rows.checks_of_service(state.table, service.node, owner) for owner in (service.id, ""))
+def _write_health(request: Request, listing: Listing, service: Service) -> Steps[str]:
+    """Write an instance with its managed checks and those of its node, and return their combined status."""
+    of_node, own = yield from listing.checks(service)
     checks = [check for check in own + of_node if check.is_managed]
     status = MAINTENANCE if any(check.type == MAINTENANCE for check in checks) else rows.worst_status(checks)
-    return status, agent_health_json(status, service, checks)
+    yield len(checks) // 8
+    if not _wants_text(request):
+        item = {"AggregatedStatus": status, "Service": agent_service_json(service)}
+        yield from listing.write_item(item | {"Checks": map(agent_health_check_json, checks)})
+        if listing.body.size_bytes > MAX_HEALTH_BYTES:
+            raise ConsulError(500, f"the response exceeds {MAX_HEALTH_BYTES} bytes; use ?format=text or /v1/health")
+    return status
 
 
-def _health(request: Request, status: int, reason: str, value: Any) -> Found:
-    wants_text = request.query.get("format") == "text" or request.http.headers.get("accept", "").startswith(
-        "text/plain"
-    )
-    response = Response(HTTPStatus(status), TEXT, reason.encode()) if wants_text else request.respond(value, status)
-    return Found(_with_header(response, "X-Consul-Reason", reason), 0)
+def _wants_text(request: Request) -> bool:
+    return request.query.get("format") == "text" or request.http.headers.get("accept", "").startswith("text/plain")
+
+
+def _health(request: Request, status: int, reason: str, value: Any) -> Response:
+    if _wants_text(request):
+        response = Response(HTTPStatus(status), TEXT, reason.encode())
+    else:
+        response = request.respond(msgspec.Raw(value.join()) if isinstance(value, LargeBody) else value, status)
+    return _with_header(response, "X-Consul-Reason", reason)
 
 
 def _with_header(response: Response, name: str, value: str) -> Response:

@@ -7,9 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.runtime.steps import Steps
+from quorate.common.runtime.steps import TURN_WORK, Steps, sort_keys
 from quorate.net.http1.messages import HandlerResult, Response
-from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.definitions import (
     CatalogCheckBody,
     Name,
@@ -18,27 +17,18 @@ from quorate.services.consul.api.discovery.definitions import (
     limit_checks,
 )
 from quorate.services.consul.api.discovery.json_forms import Json, catalog_service_json, node_json, service_json
-from quorate.services.consul.api.discovery.listing import (
-    NodeMetaFilter,
-    Source,
-    data_under,
-    find,
-    require_tail,
-    select,
-    to_list,
-    to_map,
-    visible_instances,
-)
+from quorate.services.consul.api.discovery.listing import ROW_WORK, Listing, find, read_list, require_tail
 from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
-from quorate.services.consul.store.state import State
 from quorate.services.consul.uuids import UUID
 
 _UUID_CHARS: Final = 36
+_TAG_BYTES: Final = 100
+"""The memory of a tag in a set, without its text."""
 
 
 class CatalogServiceBody(ServiceBody):
@@ -95,7 +85,7 @@ async def register(request: Request) -> Response:
     for former in rows.nodes_with_id(request.backend.store.table, body.id):
         if former != old:  # A rename deletes this node.
             request.authorizer.require("node", former.name, "write")
-    authorize_registration(request, command.service, command.checks)
+    await authorize_registration(request, command.service, command.checks)
     await request.submit(command)
     return request.respond(True)
 
@@ -142,59 +132,55 @@ def datacenters(request: Request) -> Response:
 
 
 def nodes(request: Request) -> HandlerResult:
-    node_meta, datacenter = NodeMetaFilter(request), request.backend.settings.datacenter
+    datacenter = request.backend.settings.datacenter
 
-    def items(source: Source) -> Iterator[Json | None]:
-        for node in map(rows.decode_node, data_under(source, rows.NODE_PREFIX)):
-            is_listed = node_meta.matches(node) and request.authorizer.allows("node", node.name, "read")
+    def items(listing: Listing) -> Iterator[Json | None]:
+        for node in map(rows.decode_node, listing.data_under(rows.NODE_PREFIX)):
+            is_listed = request.authorizer.allows("node", node.name, "read") and listing.has_node_meta(node.name)
             yield node_json(node, datacenter) if is_listed else None
 
-    def build(source: Source) -> Steps[Any]:
-        return to_list(request, items(source))
-
-    return request.read(lambda state: find(request, state, rows.NODES_INDEX_KEY, build, (rows.NODE_PREFIX,)))
+    return read_list(request, rows.NODES_INDEX_KEY, rows.NODE_PREFIX, items)
 
 
 def services(request: Request) -> HandlerResult:
     """List the names of the services, each with the tags of all its instances."""
-    node_meta, datacenter = NodeMetaFilter(request), request.backend.settings.datacenter
+    datacenter = request.backend.settings.datacenter
 
-    def items(source: Source) -> Iterator[Json | None]:
-        node: Node | None = None
-        for service in map(rows.decode_service, data_under(source, rows.SERVICE_PREFIX)):
-            if node is None or node.name != service.node:
-                row = source.get(rows.node_key(service.node))
-                assert row is not None
-                node = rows.decode_node(row[1])
-            is_listed = node_meta.matches(node) and request.authorizer.allows("service", service.name, "read")
-            yield catalog_service_json(node, service, datacenter) if is_listed else None
+    def build(listing: Listing) -> Steps[Any]:
+        body, tags = listing.body, dict[bytes, set[bytes]]()
+        for service in map(rows.decode_service, listing.data_under(rows.SERVICE_PREFIX)):
+            is_listed = (
+                request.authorizer.allows("service", service.name, "read")
+                and listing.has_node_meta(service.node)
+                and listing.is_selected(catalog_service_json(listing.node(service.node), service, datacenter))
+            )
+            if is_listed:
+                known = tags.setdefault(service.name.encode(), set())
+                new = set(map(str.encode, service.tags)) - known
+                body.charge(_TAG_BYTES * len(new) + sum(map(len, new)))
+                known |= new
+            yield ROW_WORK + len(service.tags) // 8
+        body.begin(b"{")
+        for name in (yield from sort_keys(tags, TURN_WORK)):
+            body.begin(msgspec.json.encode(name.decode()) + b":[")
+            for tag in (yield from sort_keys(tags.pop(name), TURN_WORK)):
+                yield 1 + (body.add(tag.decode()) >> 9)
+            body.end(b"]")
+            yield 1
+        body.end(b"}")
+        return body.finish()
 
-    def build(source: Source) -> Steps[Any]:
-        tags: dict[str, set[str]] = {}
-
-        def add(item: Json) -> None:
-            tags.setdefault(item["ServiceName"], set()).update(item["ServiceTags"])
-
-        yield from select(request, items(source), add)
-        return {name: sorted(tags[name]) for name in sorted(tags)}
-
-    prefixes = rows.SERVICE_PREFIX, rows.NODE_PREFIX
-    return request.read(lambda state: find(request, state, rows.SERVICES_INDEX_KEY, build, prefixes))
+    return request.read(lambda state: find(request, state, rows.SERVICES_INDEX_KEY, rows.SERVICE_PREFIX, build))
 
 
 def service(request: Request) -> HandlerResult:
     name, datacenter = require_tail(request, "service name"), request.backend.settings.datacenter
 
-    def query(state: State) -> Found | Scan:
-        encoded = rows.encoded_instances(state.table, name, with_checks=False)
-        items = (
-            each and catalog_service_json(each.node, each.service, datacenter)
-            for each in visible_instances(request, encoded)
-        )
-        steps = to_list(request, items)
-        return find(request, state, rows.service_index_key(name), lambda _: steps, (), len(encoded))
+    def items(listing: Listing) -> Iterator[Json | None]:
+        for each in listing.visible_services(name):
+            yield None if each is None else catalog_service_json(listing.node(each.node), each, datacenter)
 
-    return request.read(query)
+    return read_list(request, rows.service_index_key(name), rows.make_key(rows.SERVICES_BY_NAME, name), items)
 
 
 def node(request: Request) -> HandlerResult:
@@ -207,21 +193,22 @@ def node_services(request: Request) -> HandlerResult:
 
 def _read_node(request: Request, *, as_map: bool) -> HandlerResult:
     name, datacenter = require_tail(request, "node name"), request.backend.settings.datacenter
-    key, prefix = rows.node_key(name), rows.make_key(rows.SERVICE_PREFIX, name)
+    prefix = rows.make_key(rows.SERVICE_PREFIX, name)
 
-    def build(source: Source) -> Steps[Any]:
-        row, allows = source.get(key), request.authorizer.allows
-        node = None if row is None else rows.decode_node(row[1])
+    def build(listing: Listing) -> Steps[Any]:
+        node, allows = rows.get_node(listing.source, name), request.authorizer.allows
         if node is None or not allows("node", node.name, "read"):
             return None if as_map else {"Node": None, "Services": None}
         items = (
             service_json(service) if allows("service", service.name, "read") else None
-            for service in map(rows.decode_service, data_under(source, prefix))
+            for service in map(rows.decode_service, listing.data_under(prefix))
         )
-        steps = to_map(request, items, "ID") if as_map else to_list(request, items)
-        return {"Node": node_json(node, datacenter), "Services": (yield from steps)}
+        listing.body.begin(b'{"Node":%b,"Services":' % msgspec.json.encode(node_json(node, datacenter)))
+        yield from listing.write(items, "ID" if as_map else "")
+        listing.body.end(b"}")
+        return listing.body.finish()
 
-    return request.read(lambda state: find(request, state, rows.node_index_key(name), build, (key, prefix)))
+    return request.read(lambda state: find(request, state, rows.node_index_key(name), prefix, build))
 
 
 ROUTES: Final = (

@@ -3,28 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from itertools import chain
+from typing import Final
 
-from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult
-from quorate.services.consul.api.blocking import Found, Scan
-from quorate.services.consul.api.discovery.json_forms import Json, check_json, instance_json
-from quorate.services.consul.api.discovery.listing import (
-    NodeMetaFilter,
-    Source,
-    can_read_check,
-    data_under,
-    find,
-    parse_bool,
-    require_tail,
-    to_list,
-    visible_instances,
-)
+from quorate.services.consul.api.discovery.json_forms import Json, check_json, node_json, service_json
+from quorate.services.consul.api.discovery.listing import Listing, can_read_check, parse_bool, read_list, require_tail
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import PASSING, EncodedInstance
-from quorate.services.consul.store.state import State
+from quorate.services.consul.store.catalog_rows import PASSING
 
 
 def service(request: Request) -> HandlerResult:
@@ -34,37 +22,36 @@ def service(request: Request) -> HandlerResult:
     if only_passing is None:
         raise ConsulError(400, "Invalid value for ?passing")
 
-    def items(encoded: list[EncodedInstance]) -> Iterator[Json | None]:
-        for instance in visible_instances(request, encoded):
-            if instance is None or (only_passing and any(check.status != PASSING for check in instance.checks)):
+    def items(listing: Listing) -> Iterator[Json | int | None]:
+        for service in listing.visible_services(name):
+            yield None
+            if service is None:
+                continue
+            checks = []
+            for check in chain(*(yield from listing.checks(service))):
+                if only_passing and check.status != PASSING:
+                    break
+                checks.append(check_json(check))
                 yield None
             else:
-                yield instance_json(instance, datacenter)
+                node = node_json(listing.node(service.node), datacenter)
+                yield {"Node": node, "Service": service_json(service), "Checks": checks}
 
-    def query(state: State) -> Found | Scan:
-        encoded = rows.encoded_instances(state.table, name)
-        steps = to_list(request, items(encoded))
-        return find(request, state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
-
-    return request.read(query)
+    return read_list(request, rows.health_index_key(name), rows.make_key(rows.SERVICES_BY_NAME, name), items)
 
 
 def service_checks(request: Request) -> HandlerResult:
     """List the checks of a service's instances, without those of their nodes."""
-    name, node_meta = require_tail(request, "service name"), NodeMetaFilter(request)
+    name = require_tail(request, "service name")
 
-    def items(encoded: list[EncodedInstance]) -> Iterator[Json | None]:
-        for instance in map(rows.decode_instance, encoded):
-            is_selected = node_meta.matches(instance.node)
-            for check in instance.checks:
-                yield check_json(check) if is_selected and check.service_id and can_read_check(request, check) else None
+    def items(listing: Listing) -> Iterator[Json | None]:
+        for service in rows.scan_services(listing.source, name):
+            if listing.has_node_meta(service.node):
+                for check in rows.scan_checks(listing.source, service.node, service.id):
+                    yield check_json(check) if can_read_check(request, check) else None
+            yield None
 
-    def query(state: State) -> Found | Scan:
-        encoded = rows.encoded_instances(state.table, name)
-        steps = to_list(request, items(encoded))
-        return find(request, state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
-
-    return request.read(query)
+    return read_list(request, rows.health_index_key(name), rows.make_key(rows.SERVICES_BY_NAME, name), items)
 
 
 def node_checks(request: Request) -> HandlerResult:
@@ -77,17 +64,12 @@ def checks_in_state(request: Request) -> HandlerResult:
 
 
 def _read_checks(request: Request, prefix: bytes, index_key: bytes, status: str) -> HandlerResult:
-    node_meta = NodeMetaFilter(request)
+    def items(listing: Listing) -> Iterator[Json | None]:
+        for check in map(rows.decode_check, listing.data_under(prefix)):
+            is_listed = status in ("any", check.status) and can_read_check(request, check)
+            yield check_json(check) if is_listed and listing.has_node_meta(check.node) else None
 
-    def items(source: Source) -> Iterator[Json | None]:
-        for check in map(rows.decode_check, data_under(source, prefix)):
-            is_selected = status in ("any", check.status) and node_meta.matches_name(source, check.node)
-            yield check_json(check) if is_selected and can_read_check(request, check) else None
-
-    def build(source: Source) -> Steps[Any]:
-        return to_list(request, items(source))
-
-    return request.read(lambda state: find(request, state, index_key, build, (prefix, *node_meta.prefixes)))
+    return read_list(request, index_key, prefix, items)
 
 
 ROUTES: Final = (

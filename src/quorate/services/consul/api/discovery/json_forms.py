@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, TypeAlias
 
 from quorate.services.consul.durations import format_duration
-from quorate.services.consul.store.catalog_rows import Check, CheckDefinition, Instance, Node, Service
+from quorate.services.consul.store.catalog_rows import Check, CheckDefinition, Node, Service
 
 Json: TypeAlias = dict[str, Any]
 
@@ -92,7 +92,7 @@ def check_json(check: Check) -> Json:
         "Output": check.output,
         "ServiceID": check.service_id,
         "ServiceName": check.service_name,
-        "ServiceTags": list(check.service_tags),
+        "ServiceTags": check.service_tags,
         "Type": check.type,
         # An agent does not publish its definitions, whose URLs and headers may contain credentials.
         "Definition": {} if check.is_managed else _definition_json(check.definition),
@@ -106,27 +106,15 @@ def agent_check_json(check: Check) -> Json:
     return check_json(check) | {"CreateIndex": 0, "ModifyIndex": 0}
 
 
-def agent_health_json(status: str, service: Service, checks: list[Check]) -> Json:
-    """Return an instance for /v1/agent/health, where Consul shows an empty type and definition for each check."""
+def agent_health_check_json(check: Check) -> Json:
+    """Return a check for /v1/agent/health, where Consul shows an empty type and definition."""
     definition = {
         **dict.fromkeys(("Interval", "Timeout", "DeregisterCriticalServiceAfter"), "0s"),
         **dict.fromkeys(("HTTP", "Method", "Body", "TCP"), ""),
         "Header": None,
         "TLSSkipVerify": False,
     }
-    return {
-        "AggregatedStatus": status,
-        "Service": agent_service_json(service),
-        "Checks": [agent_check_json(check) | {"Type": "", "Definition": definition} for check in checks],
-    }
-
-
-def instance_json(instance: Instance, datacenter: str) -> Json:
-    return {
-        "Node": node_json(instance.node, datacenter),
-        "Service": service_json(instance.service),
-        "Checks": [check_json(check) for check in instance.checks],
-    }
+    return agent_check_json(check) | {"Type": "", "Definition": definition}
 
 
 def _weights_json(service: Service) -> Json:

@@ -2,99 +2,149 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from quorate.common.runtime.memory import RESPONSES
-from quorate.common.runtime.steps import Steps, batches, run_to_completion
-from quorate.services.consul.api.blocking import Found, Scan, View
+from quorate.common.runtime.steps import Steps
+from quorate.net.http1.messages import HandlerResult
+from quorate.services.consul.api.blocking import Found, Scan, run_if_small
 from quorate.services.consul.api.discovery.json_forms import Json
+from quorate.services.consul.api.large_body import BodyWriter
 from quorate.services.consul.api.request import Request
 from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, Schema, compile_filter
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import Check, EncodedInstance, Instance, Node
-from quorate.services.consul.store.state import State
+from quorate.services.consul.store.catalog_rows import Check, Node, Service
+from quorate.services.consul.store.state import RowSource, State
 
 MAX_INLINE_ITEMS: Final = 50
 """A list with more items is built in steps. So is a filtered one, because one item may then take milliseconds."""
-ITEM_WORK: Final = 15
-"""The work of decoding, filtering and encoding one item, in the units of `Steps`."""
-_BATCH_ITEMS: Final = 16
-_SMALL_LIST_BYTES: Final = 256 << 10
-"""Such a list is returned even while larger ones use up the memory for responses."""
+ROW_WORK: Final = 4
+"""The work of decoding a small row, or of converting it to JSON, in the units of `Steps`."""
+_ENCODED_BYTES_PER_WORK: Final = 128
 
-Source: TypeAlias = State | View
+Items: TypeAlias = Iterable[Json | int | None]
 
 
 def find(
-    request: Request,
-    state: State,
-    index_key: bytes,
-    build: Callable[[Source], Steps[Any]],
-    prefixes: Sequence[bytes],
-    item_count: int = 0,
+    request: Request, state: State, index_key: bytes, prefix: bytes, build: Callable[[Listing], Steps[Any]]
 ) -> Found | Scan:
-    """Return the result of `build` with the index of an index row.
+    """Return the result of `build` with the index of an index row. There is about one item per row under `prefix`.
 
-    `build` may read only the rows under `prefixes`, and `item_count` items that the caller has already fetched.
+    `build` may read the whole catalog, and must yield after each row.
     """
-    index = rows.result_index(state.table, index_key)
+    index, expression = rows.result_index(state.table, index_key), request.query.get("filter")
 
-    def steps(source: Source) -> Steps[Found]:
-        return Found((yield from build(source)), index, (index_key,))
+    def steps(source: RowSource) -> Steps[Found]:
+        # The caller's token has been checked by now, and a parked query does not hold its regular expressions.
+        matches = _compile(expression, SCHEMAS[request.route_path]) if expression else None
+        with request.body_writer("use a filter") as body:
+            return Found((yield from build(Listing(request, source, matches, body))), index, (index_key,))
 
-    if not request.has_filter and item_count + sum(map(state.count, prefixes)) <= MAX_INLINE_ITEMS:
-        return run_to_completion(steps(state))
-    return Scan((index_key, *prefixes), steps)
-
-
-def select(request: Request, items: Iterable[Json | None], emit: Callable[[Json], None]) -> Steps[None]:
-    """Pass the items that match the `filter` parameter to `emit`. None stands for a row that is left out."""
-    for batch in batches(items, 1 if request.has_filter else _BATCH_ITEMS):
-        for item in request.filter([item for item in batch if item is not None]):
-            emit(item)
-        yield ITEM_WORK * len(batch)
+    is_short = not expression and state.count(prefix) <= MAX_INLINE_ITEMS
+    return (run_if_small(state, steps) if is_short else None) or Scan((index_key,), steps, (rows.CATALOG_PREFIX,))
 
 
-def to_list(request: Request, items: Iterable[Json | None]) -> Steps[list[msgspec.Raw]]:
-    result: list[msgspec.Raw] = []
-    yield from _select_encoded(request, items, lambda _, encoded: result.append(encoded))
-    return result
+def read_list(request: Request, index_key: bytes, prefix: bytes, items: Callable[[Listing], Items]) -> HandlerResult:
+    """Respond with a list of items, or block until it changes. See `find` and `Listing`."""
+    return request.read(lambda state: find(request, state, index_key, prefix, lambda each: each.respond(items(each))))
 
 
-def to_map(request: Request, items: Iterable[Json | None], key: str) -> Steps[dict[str, msgspec.Raw]]:
-    """Return the matching items by their field `key`."""
-    result: dict[str, msgspec.Raw] = {}
-    yield from _select_encoded(request, items, lambda item, encoded: result.update({item[key]: encoded}))
-    return result
-
-
-def _select_encoded(
-    request: Request, items: Iterable[Json | None], emit: Callable[[Json, msgspec.Raw], None]
-) -> Steps[None]:
-    """Like `select`, but also encode each item. Items repeat their node, so a list can be far larger than the store."""
-    budget = request.backend.config.memory.for_use(RESPONSES)
-    charged_bytes = 0
-
-    def add(item: Json) -> None:
-        nonlocal charged_bytes
-        data = msgspec.json.encode(item)
-        charged_bytes += len(data)
-        budget.charge(len(data))
-        if budget.is_exceeded and charged_bytes > _SMALL_LIST_BYTES:
-            raise ConsulError(500, "the response is too large (limits.memory_bytes); use a filter")
-        emit(item, msgspec.Raw(data))
-
+def _compile(expression: str, schema: Schema) -> Predicate:
     try:
-        yield from select(request, items, add)
-    finally:
-        budget.charge(-charged_bytes)
+        return compile_filter(expression, schema)
+    except FilterError as error:
+        raise ConsulError(500, f"Failed to create boolean expression evaluator: {error}") from None
 
 
-def data_under(source: Source, prefix: bytes) -> Iterator[bytes]:
-    return (data for _, _, data in source.scan(prefix))
+class Listing:
+    """One evaluation of a list: it reads the catalog, filters the items and writes them to the response.
+
+    Items are passed as an iterator that reads about one row for each. For a row that gives no item, it yields None
+    or the work that it has done.
+    """
+
+    def __init__(self, request: Request, source: RowSource, matches: Predicate | None, body: BodyWriter) -> None:
+        self.source: Final = source
+        self.body: Final = body
+        self._request = request
+        self._matches = matches
+        self._node_meta = dict(pair.partition(":")[::2] for pair in request.values("node-meta"))
+        self._node: Node | None = None
+        self._node_checks: list[Check] | None = None
+        """These two cache the last node, because consecutive items usually share it."""
+
+    def data_under(self, prefix: bytes) -> Iterator[bytes]:
+        return (data for _, _, data in self.source.scan(prefix))
+
+    def node(self, name: str) -> Node:
+        """Return the node of a stored instance or check."""
+        if self._node is None or self._node.name != name:
+            self._node, self._node_checks = rows.decode_node(rows.data_of(self.source, rows.node_key(name))), None
+        return self._node
+
+    def has_node_meta(self, name: str) -> bool:
+        """Return whether a node matches all `node-meta=key:value` parameters."""
+        return not self._node_meta or self._node_meta.items() <= (self.node(name).meta or {}).items()
+
+    def visible_services(self, name: str) -> Iterator[Service | None]:
+        """Yield a service's instances, and None for each that the ACLs, `tag` or `node-meta` exclude."""
+        tags, allows = set(map(rows.fold_case, self._request.values("tag"))), self._request.authorizer.allows
+        for service in rows.scan_services(self.source, name):
+            is_allowed = allows("service", service.name, "read") and allows("node", service.node, "read")
+            is_listed = is_allowed and self.has_node_meta(service.node) and rows.has_tags(service, tags)
+            yield service if is_listed else None
+
+    def checks(self, service: Service) -> Steps[tuple[list[Check], list[Check]]]:
+        """Return the checks of an instance's node, and its own."""
+        self.node(service.node)
+        if self._node_checks is None:
+            self._node_checks = []
+            for check in rows.scan_checks(self.source, service.node, ""):
+                self._node_checks.append(check)
+                yield ROW_WORK
+        own = []
+        for check in rows.scan_checks(self.source, service.node, service.id):
+            # Each check has a copy of the tags, which takes ten times more memory than its encoding.
+            own.append(msgspec.structs.replace(check, service_tags=service.tags) if service.tags else check)
+            yield ROW_WORK
+        return self._node_checks, own
+
+    def is_selected(self, item: Json) -> bool:
+        """Return whether an item matches the `filter` parameter."""
+        try:
+            return self._matches is None or self._matches(item)
+        except FilterError as error:
+            raise ConsulError(500, f"Failed to evaluate the filter: {error}") from None
+
+    def write(self, items: Items, key: str = "") -> Steps[None]:
+        """Write the selected items as a list or, if a field is given as `key`, as a map."""
+        self.body.begin(b"{" if key else b"[")
+        for item in items:
+            if isinstance(item, dict) and self.is_selected(item):
+                yield from self.write_item(item, item[key] if key else None)
+            yield ROW_WORK
+        self.body.end(b"}" if key else b"]")
+
+    def write_item(self, item: Json, name: str | None = None) -> Steps[None]:
+        """Write an item. Its `Checks` are written one by one, because their number is not limited."""
+        body, checks = self.body, item.pop("Checks", None)
+        if checks is None:
+            yield body.add(item, name) // _ENCODED_BYTES_PER_WORK
+            return
+        fields = msgspec.json.encode(item)
+        body.begin(fields[:-1] + b',"Checks":[')
+        yield len(fields) // _ENCODED_BYTES_PER_WORK
+        for check in checks:
+            yield 1 + body.add(check) // _ENCODED_BYTES_PER_WORK
+        body.end(b"]}")
+
+    def respond(self, items: Items, key: str = "") -> Steps[Any]:
+        """Return a response that consists of the selected items. The arguments are those of `write`."""
+        yield from self.write(items, key)
+        return self.body.finish()
 
 
 def require_tail(request: Request, subject: str) -> str:
@@ -111,34 +161,6 @@ def can_read_check(request: Request, check: Check) -> bool:
     return allows("node", check.node, "read") and (
         not check.service_id or allows("service", check.service_name, "read")
     )
-
-
-class NodeMetaFilter:
-    """The `node-meta=key:value` parameters of a request, all of which a node must match."""
-
-    def __init__(self, request: Request) -> None:
-        self._pairs = dict(pair.partition(":")[::2] for pair in request.values("node-meta"))
-        self.prefixes: Final = (rows.NODE_PREFIX,) if self._pairs else ()
-        """The rows that `matches_name` reads."""
-
-    def matches(self, node: Node) -> bool:
-        return self._pairs.items() <= (node.meta or {}).items()
-
-    def matches_name(self, source: Source, node: str) -> bool:
-        if not self._pairs:
-            return True
-        row = source.get(rows.node_key(node))
-        return row is not None and self.matches(rows.decode_node(row[1]))
-
-
-def visible_instances(request: Request, encoded: Iterable[EncodedInstance]) -> Iterator[Instance | None]:
-    """Decode instances. Yield None for each that the caller may not read, or that `tag` or `node-meta` excludes."""
-    node_meta, tags, allows = NodeMetaFilter(request), request.values("tag"), request.authorizer.allows
-    for instance in map(rows.decode_instance, encoded):
-        node, service = instance.node, instance.service
-        is_selected = node_meta.matches(node) and all(rows.has_tag(service, tag) for tag in tags)
-        is_allowed = allows("node", node.name, "read") and allows("service", service.name, "read")
-        yield instance if is_selected and is_allowed else None
 
 
 def parse_bool(text: str) -> bool | None:

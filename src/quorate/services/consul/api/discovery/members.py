@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.net.http1.messages import Response
+from quorate.services.consul.agent.liveness import Agent, Liveness
 from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.operator import leader_address
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import NO_LEADER, ConsulError
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import Instance
 
 CONSUL_VERSION: Final = "1.7.3"
 """The version of Consul whose behavior this service follows. Clients choose their requests by it."""
@@ -26,7 +26,7 @@ def describe_self(request: Request) -> Response:
     backend = request.backend
     name, datacenter = backend.node_name, backend.settings.datacenter
     request.authorizer.require("agent", name, "read")
-    agents = _agents(request)
+    agents = backend.component(Liveness).agents()
     agent = next((each for each in agents if rows.fold_case(each.node.name) == rows.fold_case(name)), None)
     if agent is None:  # This node has not had a leader since it first started.
         raise ConsulError(500, NO_LEADER)
@@ -61,22 +61,13 @@ def members(request: Request) -> Response:
     return request.respond(
         [
             _member_json(agent, datacenter, suffix)
-            for agent in _agents(request)
+            for agent in request.backend.component(Liveness).agents()
             if request.authorizer.allows("node", agent.node.name, "read")
         ]
     )
 
 
-def _agents(request: Request) -> list[Instance]:
-    return [
-        each
-        for each in rows.instances(request.backend.store.table, rows.CONSUL_SERVICE)
-        if each.node.is_agent and each.service.id == rows.CONSUL_SERVICE
-    ]
-
-
-def _member_json(agent: Instance, datacenter: str, name_suffix: str = "") -> Json:
-    is_alive = any(check.id == rows.SERF_CHECK_ID and check.status == rows.PASSING for check in agent.checks)
+def _member_json(agent: Agent, datacenter: str, name_suffix: str = "") -> Json:
     return {
         "Name": agent.node.name + name_suffix,
         "Addr": agent.node.address,
@@ -93,7 +84,7 @@ def _member_json(agent: Instance, datacenter: str, name_suffix: str = "") -> Jso
             "vsn_max": "3",
             "vsn_min": "2",
         },
-        "Status": _ALIVE if is_alive else _FAILED,
+        "Status": _ALIVE if agent.is_alive else _FAILED,
         "ProtocolMin": 1,
         "ProtocolMax": 5,
         "ProtocolCur": 2,

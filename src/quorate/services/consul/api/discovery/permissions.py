@@ -32,14 +32,16 @@ def authorize_check(request: Request, check: Check) -> None:
         request.authorizer.require("node", check.node, "write")
 
 
-def authorize_registration(request: Request, service: Service | None, checks: Iterable[Check]) -> None:
+async def authorize_registration(request: Request, service: Service | None, checks: Iterable[Check]) -> None:
     """Require write access to a new instance and new checks, and to those with the same IDs that they replace."""
-    table, require = request.backend.store.table, request.authorizer.require
+    store, require = request.backend.store, request.authorizer.require
     if service is not None:
         require("service", service.name, "write")
-        if old_service := rows.get_service(table, service.node, service.id):
+        if old_service := rows.get_service(store.table, service.node, service.id):
             require("service", old_service.name, "write")
     for check in checks:
+        await request.backend.pace(request.client)  # Each of the rows below may have a megabyte.
+        table = store.table
         node = rows.get_node(table, check.node)
         node_name = check.node if node is None else node.name
         check_id = rows.fold_case(check.id)
