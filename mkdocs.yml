@@ -132,6 +132,7 @@ nav:
       - operations/outbound.md
       - operations/zookeeper-acls.md
       - operations/monitor.md
+      - operations/service-levels.md
       - operations/doctor.md
       - operations/backup.md
       - operations/upgrade.md

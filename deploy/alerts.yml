@@ -62,6 +62,16 @@ groups:
           summary: "A client has raised an etcd alarm in cluster {{ $labels.cluster }}"
           description: "Requests are rejected until the alarm is cleared with `etcdctl alarm disarm`."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
+      - alert: QuorateRequestsFailing
+        expr: |
+          sum by (cluster, service) (rate(quorate_request_errors_total{fault="server"}[2m]))
+            / sum by (cluster, service) (rate(quorate_request_duration_seconds_count[2m])) > 0.05
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the {{ $labels.service }} requests in cluster {{ $labels.cluster }} fail"
+          description: "The clients are not at fault. Run `quorate doctor`, and see the codes in quorate_request_errors_total."
+          runbook: docs/operations/service-levels.md#requests-fail
       - alert: QuorateDataDiverged
         expr: max by (cluster, service, shard) (quorate_divergent_voters) > 0
         labels: {severity: critical}
@@ -146,6 +156,24 @@ groups:
           summary: "{{ $labels.instance }} stalled and transferred its leadership"
           description: "The node's disk or event loop stalled for too long (reason: {{ $labels.reason }})."
           runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
+      - alert: QuorateRequestsSlow
+        expr: |
+          histogram_quantile(0.99, sum by (cluster, service, le) (
+            rate(quorate_request_duration_seconds_bucket{long_running="false", operation!="other"}[5m]))) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1% of the {{ $labels.service }} requests in cluster {{ $labels.cluster }} take longer than {{ $value | humanizeDuration }}"
+          description: "Check the disks, the CPU usage and the round-trip times between the nodes."
+          runbook: docs/operations/service-levels.md#requests-are-slow
+      - alert: QuorateSlowPeer
+        expr: histogram_quantile(0.9, rate(quorate_peer_round_trip_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Round trips from {{ $labels.instance }} to node {{ $labels.peer }} take up to {{ $value | humanizeDuration }}"
+          description: "The network or one of the two nodes is overloaded. Writes slow down, and elections become likely."
+          runbook: docs/operations/service-levels.md#requests-are-slow
       - alert: QuorateSlowDisk
         expr: quorate_wal_fsync_in_thread == 1
         for: 15m

@@ -26,6 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import quorate
 from quorate.cli.main import SECTIONS, main
 from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
+from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.wire.admin import BackupStatus, GroupStatus, NodeStatus, QuotaStatus, RouterStatus
@@ -231,15 +232,20 @@ def node_metrics() -> Iterator[str]:
     )
     memory = MemoryBudget()
     memory.child("etcd").for_use(READS)
-    exporter = PrometheusExporter(
-        lambda: status, NodeMetrics(["objects/0"]), Scheduler(), memory, include_process_metrics=True
-    )
+    metrics = NodeMetrics(["objects/0"])
+    metrics.peer_round_trips[1] = Histogram()
+    operation = metrics.requests["objects"].operation("call")
+    operation.record(0)
+    operation.count_error("503", is_server_fault=True)
+    exporter = PrometheusExporter(lambda: status, metrics, Scheduler(), memory, include_process_metrics=True)
     yield metrics_table(exporter.render().decode())
 
 
 def etcd_metrics() -> Iterator[str]:
     with quorate.Server() as server:
         connection = HTTPConnection(server.address)
+        connection.request("POST", "/v3/kv/range", '{"key": "YQ=="}')  # The RPC metrics need a sample.
+        connection.getresponse().read()
         connection.request("GET", "/metrics")
         text = connection.getresponse().read().decode()
         connection.close()

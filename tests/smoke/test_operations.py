@@ -53,11 +53,15 @@ def test_new_member_joins_over_tls(make_cluster: MakeCluster, tmp_path: Path) ->
 
 def test_node_takes_scheduled_backups_and_can_be_monitored(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (backups := tmp_path / "backups").mkdir()
-    cluster = make_cluster(1, {"backup": {"destination": str(backups), "interval_s": 1, "keep": 1000}}).start()
+    # The first backup is due at once. With a short interval, `doctor` would find it overdue on a busy machine.
+    cluster = make_cluster(1, {"backup": {"destination": str(backups), "interval_s": 3600}}).start()
     backup = eventually(lambda: next(backups.glob("[!.]*.quorate"), None), "a backup is complete")
     assert "all checksums are valid" in succeed(quorate("snapshot", "inspect", str(backup)))
 
     # Other checks, such as the disk's latency, depend on the machine.
-    assert ["ok", "members"] in [line.split()[:2] for line in cluster.command("doctor").stdout.splitlines()]
+    def doctor_accepts_members() -> bool:
+        return ["ok", "members"] in [line.split()[:2] for line in cluster.command("doctor").stdout.splitlines()]
+
+    eventually(doctor_accepts_members, "the node has noticed that the backup is complete")
     metrics = httpx.get(f"http://{cluster.node(0).config.listen.admin}/metrics", timeout=READY_TIMEOUT_S)
     assert "quorate_backup_" in metrics.text

@@ -18,4 +18,7 @@ def missing_metrics(metrics_page: str) -> set[str]:
         "the patterns no longer match the files in deploy/"
     )
     exported = {*re.findall(r"^(?:# HELP )?((?:quorate|process)_\w+)", metrics_page, re.MULTILINE)}
+    # A histogram with labels has no samples before its first observation.
+    for name in re.findall(r"^# TYPE (\w+) histogram", metrics_page, re.MULTILINE):
+        exported |= {f"{name}_bucket", f"{name}_count", f"{name}_sum"}
     return (metrics - exported) | (values - {*re.findall(r'\bname="(\w+)"', metrics_page)})

@@ -174,6 +174,7 @@ class Node:
         secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
         self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
+        self._monitor.metrics.peer_round_trips = self._links.round_trips
         self.cluster_listeners = ClusterListeners(
             config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
         )
@@ -401,6 +402,7 @@ class Node:
             cluster_name=config.cluster,
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
             metrics=self._monitor.metrics,
+            request_metrics=self._monitor.metrics.requests[hosted.service.name],
             scheduler=self._scheduler,
             memory=self.memory.child(hosted.service.name),
             quota=self.quotas.quota_of(hosted.service.name),

@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.runtime.scheduler import Scheduler
@@ -26,6 +27,7 @@ from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.connection_budget import ConnectionShare
+from quorate.net.server.request_metrics import RequestMetrics
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.common.browse import DataBrowser
@@ -569,27 +571,11 @@ class OutboundResumer(Protocol):
         ...
 
 
-class LatencyHistogram(Protocol):
-    """A histogram of the durations of one operation since the node started."""
-
-    @property
-    def sum_s(self) -> float:
-        """The sum of all observed durations, in seconds."""
-
-    def buckets(self) -> list[tuple[str, float]]:
-        """Return the cumulative buckets.
-
-        Returns:
-            Pairs of an upper bound in seconds, formatted as text, and the number of observations up to that bound.
-        """
-        ...
-
-
 class NodeMetricsView(Protocol):
     """A read-only view of the node's metrics, for frontends that export them under their own names."""
 
     @property
-    def wal_fsync(self) -> LatencyHistogram:
+    def wal_fsync(self) -> Histogram:
         """The latency of the WAL's fsync calls."""
 
     @property
@@ -875,6 +861,8 @@ class FrontendConfig:
     outbound_policy: Callable[[], OutboundPolicy] = OutboundPolicy
     """Returns the current policy, which every connection to a destination that a client has chosen must pass."""
     metrics: NodeMetricsView | None = None
+    request_metrics: RequestMetrics = field(default_factory=RequestMetrics, kw_only=True)
+    """The frontend records the latency and the outcome of every client request here."""
     audit: AuditSink | None = None
     """The audit log. Membership changes and leadership transfers are always recorded, and the sink says which other
     requests to record.

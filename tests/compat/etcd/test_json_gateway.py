@@ -287,13 +287,16 @@ def test_metrics_use_etcd_names(frontends: ClusterHarness) -> None:
     with pytest.raises(grpc.RpcError):
         frontends.call("/etcdserverpb.KV/Put", b"", pb.PutResponse)
     page = fetch(endpoint_of(frontends), "/metrics")[1]
+    put = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
     for line in (
         "etcd_server_has_leader 1.0",
         "etcd_server_is_leader 1.0",
         "etcd_mvcc_db_total_size_in_bytes 0.0",
         "etcd_server_quota_backend_bytes 2.147483648e+09",
-        'grpc_server_started_total{grpc_service="",grpc_type="unary"} 1.0',
-        'grpc_server_handled_total{grpc_code="InvalidArgument",grpc_method="",grpc_service="",grpc_type="unary"} 1.0',
+        f"grpc_server_started_total{{{put}}} 1.0",
+        f'grpc_server_handled_total{{grpc_code="InvalidArgument",{put}}} 1.0',
+        f'grpc_server_handled_total{{grpc_code="OK",{put}}} 0.0',
+        f"grpc_server_handling_seconds_count{{{put}}} 1.0",
     ):
         assert line in page.splitlines()
 

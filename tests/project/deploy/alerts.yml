@@ -170,3 +170,28 @@ tests:
           - {labels: '{alertname="QuorateBackupOverdue", cluster="new"}', value: 1}
           - {labels: '{alertname="QuorateBackupOverdue", cluster="moved"}', value: 1}
           - {labels: '{alertname="QuorateBackupFailing", cluster="moved"}', value: 1}
+
+  - name: A tenth of the etcd requests fail and are slow, while half of the Consul requests are invalid or blocking
+    interval: 10s
+    input_series:
+      - {series: 'quorate_request_duration_seconds_count{cluster="shop", service="etcd"}', values: "0+100x99"}
+      - {series: 'quorate_request_errors_total{cluster="shop", service="etcd", fault="server"}', values: "0+10x99"}
+      - {series: 'quorate_request_duration_seconds_bucket{cluster="shop", service="etcd", long_running="false", le="1.0"}', values: "0+90x99"}
+      - {series: 'quorate_request_duration_seconds_bucket{cluster="shop", service="etcd", long_running="false", le="10.0"}', values: "0+100x99"}
+      - {series: 'quorate_request_duration_seconds_bucket{cluster="shop", service="etcd", long_running="false", le="+Inf"}', values: "0+100x99"}
+      - {series: 'quorate_request_duration_seconds_count{cluster="shop", service="consul"}', values: "0+100x99"}
+      - {series: 'quorate_request_errors_total{cluster="shop", service="consul", fault="client"}', values: "0+50x99"}
+      - {series: 'quorate_request_duration_seconds_bucket{cluster="shop", service="consul", long_running="true", le="10.0"}', values: "0x99"}
+      - {series: 'quorate_request_duration_seconds_bucket{cluster="shop", service="consul", long_running="true", le="+Inf"}', values: "0+50x99"}
+      - {series: 'quorate_peer_round_trip_seconds_bucket{cluster="shop", peer="1", le="0.25"}', values: "0+5x99"}
+      - {series: 'quorate_peer_round_trip_seconds_bucket{cluster="shop", peer="1", le="0.5"}', values: "0+10x99"}
+      - {series: 'quorate_peer_round_trip_seconds_bucket{cluster="shop", peer="1", le="+Inf"}', values: "0+10x99"}
+      - {series: 'quorate_peer_round_trip_seconds_bucket{cluster="shop", peer="2", le="0.25"}', values: "0+10x99"}
+      - {series: 'quorate_peer_round_trip_seconds_bucket{cluster="shop", peer="2", le="+Inf"}', values: "0+10x99"}
+    promql_expr_test:
+      - expr: count by (alertname, service, peer) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="QuorateRequestsFailing", service="etcd"}', value: 1}
+          - {labels: '{alertname="QuorateRequestsSlow", service="etcd"}', value: 1}
+          - {labels: '{alertname="QuorateSlowPeer", peer="1"}', value: 1}

@@ -471,11 +471,11 @@ def quota_settings(quota_bytes: int) -> dict[str, dict[str, int]]:
 
 @contextmanager
 def running_drivers(
-    directory: Path, services: Sequence[str], settings: Mapping[str, Any]
+    directory: Path, services: Sequence[str], settings: Mapping[str, Any], node_count: int = 1
 ) -> Iterator[Mapping[str, Driver]]:
-    """Run one node with these services and additional configuration sections, and provide a driver for each service."""
+    """Run a cluster with these services and additional settings, and provide the drivers of its first node."""
     sections = {name: {**DRIVERS[name].configure(directory), **settings.get(name, {})} for name in services}
-    cluster = Cluster(directory, 1, {**settings, **sections}, services=services)
+    cluster = Cluster(directory, node_count, {**settings, **sections}, services=services)
     drivers: dict[str, Driver] = {}
     try:
         cluster.start()

@@ -25,6 +25,7 @@ from quorate.common.security.principal import Principal
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.server.connection_budget import ConnectionShare
+from quorate.net.server.request_metrics import RequestMetrics
 
 
 class Call(Protocol):
@@ -170,3 +171,5 @@ class ServerOptions:
     """Time allowed from connecting (and the TLS handshake) until the HTTP/2 connection preface is complete."""
     drain_timeout_s: float = 5.0
     """How long `GrpcServer.stop` waits for in-flight unary calls after sending GOAWAY."""
+    metrics: RequestMetrics = field(default_factory=RequestMetrics)
+    """The server records the duration and the status of every call here."""

@@ -45,6 +45,8 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     content_type: str
     body: bytes
     headers: tuple[tuple[str, str], ...] = ()
+    is_client_error: bool = False
+    """Tells the metrics that the client is at fault despite status 500, which Consul also uses for invalid input."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from time import perf_counter
 from typing import Final, cast
 
 import h11
@@ -41,6 +42,7 @@ from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
+from quorate.net.server.request_metrics import OperationMetrics
 
 _log = logging.getLogger(__name__)
 
@@ -75,6 +77,8 @@ class HttpOptions:
     """Higher limits for the paths that accept uploads."""
     response_headers: Callable[[Request], tuple[tuple[str, str], ...]] | None = None
     """Returns header fields for any complete response to a request, even if the server itself rejects its body."""
+    find_operation: Callable[[Request | None], OperationMetrics] | None = None
+    """Returns the metrics in which to record a request. It gets None if the server itself rejects the request."""
 
 
 class HttpServer:
@@ -249,6 +253,10 @@ class HttpConnection(asyncio.Protocol):
         """The raw bytes of the current request if it took the fast path and h11 has not seen it."""
         self._response_headers: tuple[tuple[str, str], ...] = ()
         """The result of `HttpOptions.response_headers` for the current request."""
+        self._operation: OperationMetrics | None = None
+        """The metrics of the current request, until it is recorded."""
+        self._received_s = perf_counter()
+        """The value of `perf_counter` when the last part of the current request arrived."""
         self._pipelined_data = bytearray()
         """Data received after the current request."""
         self._is_h11_empty = True
@@ -293,6 +301,9 @@ class HttpConnection(asyncio.Protocol):
         self._clear_deadline()
         if self._timer is not None:
             self._timer.cancel()
+        if self._operation is not None:
+            self._operation.count_abandoned("CANCELLED", self._received_s)
+            self._record(HTTPStatus.OK)
         if isinstance(self._pending_response, asyncio.Task):
             self._pending_response.cancel()
         elif self._pending_response is not None:
@@ -318,6 +329,8 @@ class HttpConnection(asyncio.Protocol):
         return True
 
     def data_received(self, data: bytes) -> None:
+        if self._operation is None:
+            self._received_s = perf_counter()
         if self._server.input_scheduler.admit(self, data):
             self.process_input(data)
 
@@ -472,6 +485,8 @@ class HttpConnection(asyncio.Protocol):
         """Call the handler, and send its response now or arrange to send it when it is ready."""
         self._clear_deadline()
         self._server.mark_active(self)
+        if self._options.find_operation is not None:
+            self._operation = self._options.find_operation(request)
         response = self._server.handle(request)
         if isinstance(response, Response):
             self._send(response)
@@ -520,6 +535,7 @@ class HttpConnection(asyncio.Protocol):
         try:
             if self._transport is None:
                 return
+            self._record(HTTPStatus.OK)
             self._replay_to_h11()
             self._write(self._encode_head(HTTPStatus.OK, stream.content_type, stream.headers))
             if self._wants_body():
@@ -569,6 +585,7 @@ class HttpConnection(asyncio.Protocol):
     def _send(self, response: Response) -> None:
         """Send a complete response, without h11 if the request took the fast path."""
         assert self._transport is not None
+        self._record(response.status, response.is_client_error)
         if self._response_headers:
             headers, self._response_headers = (*response.headers, *self._response_headers), ()
             response = Response(response.status, response.content_type, response.body, headers)
@@ -588,6 +605,16 @@ class HttpConnection(asyncio.Protocol):
             output += self._h11.send(h11.Data(data=response.body)) or b""
         self._write(output + (self._h11.send(h11.EndOfMessage()) or b""))
         self._finish_exchange()
+
+    def _record(self, status: HTTPStatus, is_client_error: bool = False) -> None:
+        """Record the current request in the metrics, now that its response begins."""
+        if self._options.find_operation is None:
+            return
+        operation, self._operation = self._operation or self._options.find_operation(None), None
+        operation.record(self._received_s)
+        if status >= 400:
+            is_server_fault = status >= 500 and status is not HTTPStatus.NOT_IMPLEMENTED and not is_client_error
+            operation.count_error(str(status.value), is_server_fault)
 
     def _encode_head(
         self,

@@ -11,10 +11,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+from collections import deque
 from functools import partial
+from time import perf_counter
 from typing import Any, cast
 
 from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
+from quorate.common.runtime.histogram import Histogram
 from quorate.common.security.principal import principal_of
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
@@ -55,6 +58,8 @@ class _OutgoingConnection(FramedConnection):
         self.error_message: str | None = None
         self.was_rejected = False
         """Whether the handshake was rejected, in which case retrying with another TLS mode would not help."""
+        self.keep_alives_sent_s: deque[float] = deque()
+        """The value of `perf_counter` when each keep-alive was sent that the peer has not echoed yet."""
         self._client_handshake: ClientHandshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -73,6 +78,8 @@ class _OutgoingConnection(FramedConnection):
 
     def on_frame(self, body: bytes) -> None:
         if not body:
+            if self.keep_alives_sent_s:
+                self.link.round_trips.observe(perf_counter() - self.keep_alives_sent_s.popleft())
             return
         if self.handshake_done.done():
             raise FrameError("the accepting side sent a message on a one-way connection")
@@ -125,6 +132,8 @@ class PeerLink:
         """Whether this node is shutting down. Its peers often stop at the same time, so errors are not warnings."""
         self.task: asyncio.Task[None] | None = None
         """The task that executes `run`."""
+        self.round_trips = Histogram()
+        """The times from sending a keep-alive to receiving its echo."""
         self._events = events
         self._max_frame_bytes = max_frame_bytes
         self._encoder = FrameEncoder()
@@ -330,6 +339,7 @@ class PeerLink:
             except HandshakeError as error:
                 connection.error_message = str(error)
                 return
+            connection.keep_alives_sent_s.append(perf_counter())
             connection.transport.write(KEEP_ALIVE)
 
     def _log_state(self, error_message: str | None, *, is_expected: bool = False) -> None:
@@ -350,6 +360,8 @@ class PeerTransport:
 
     def __init__(self, handshake: Handshake, events: PeerEventHandler, max_frame_bytes: int) -> None:
         self.links: dict[int, PeerLink] = {}
+        self.round_trips: dict[int, Histogram] = {}
+        """The round-trip times of each link, for the metrics."""
         self._handshake = handshake
         self._events = events
         self._max_frame_bytes = max_frame_bytes
@@ -375,7 +387,7 @@ class PeerTransport:
         link = self.links.get(peer)
         if link is None:
             link = PeerLink(peer, address, self._handshake, self._events, self._max_frame_bytes)
-            self.links[peer] = link
+            self.links[peer], self.round_trips[peer] = link, link.round_trips
         elif link.address == address:
             return
         else:
@@ -393,6 +405,7 @@ class PeerTransport:
         """
         link = self.links.pop(peer, None)
         if link is not None:
+            del self.round_trips[peer]
             link.remove()
 
     def reconnect_all(self) -> None:

@@ -10,14 +10,16 @@ Names and units follow the Prometheus conventions. docs/reference/metrics.md is 
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
+from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import Leadership, NodeId, Role
+from quorate.net.server.request_metrics import RequestMetrics
 from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus, RouterStatus
 
 if TYPE_CHECKING:
@@ -49,38 +51,6 @@ TRANSFER_REASONS: Final = ("disk", "full", "loop", "code", "gc", "removal", "req
 PEER_FAILURE_KINDS: Final = ("link", "snapshot")
 
 
-class Histogram:
-    """A histogram of durations in seconds, with fixed upper bounds for its buckets."""
-
-    __slots__ = ("_bounds_s", "_counts", "_sum_s")
-
-    def __init__(self, bounds_s: Sequence[float]) -> None:
-        self._bounds_s = tuple(bounds_s)
-        self._counts = [0] * (len(self._bounds_s) + 1)
-        self._sum_s = 0.0
-
-    def observe(self, value_s: float) -> None:
-        self._counts[bisect_left(self._bounds_s, value_s)] += 1
-        self._sum_s += value_s
-
-    @property
-    def count(self) -> int:
-        return sum(self._counts)
-
-    @property
-    def sum_s(self) -> float:
-        return self._sum_s
-
-    def buckets(self) -> list[tuple[str, float]]:
-        """Return each upper bound, as a string, with its cumulative count, as Prometheus expects."""
-        total = 0
-        buckets: list[tuple[str, float]] = []
-        for bound, count in zip([*map(str, self._bounds_s), "+Inf"], self._counts, strict=True):
-            total += count
-            buckets.append((bound, float(total)))
-        return buckets
-
-
 class NodeMetrics:
     """In-memory counters and histograms since the node started, which the node's components update."""
 
@@ -99,6 +69,10 @@ class NodeMetrics:
         self.leader_transfers = dict.fromkeys(TRANSFER_REASONS, 0)
         self.peer_failures = dict.fromkeys(PEER_FAILURE_KINDS, 0)
         """Counts failed peer connections and failed snapshot transfers."""
+        self.requests: defaultdict[str, RequestMetrics] = defaultdict(RequestMetrics)
+        """The latency and errors of client requests, by service."""
+        self.peer_round_trips: dict[NodeId, Histogram] = {}
+        """The round-trip times to each current peer. The peer transport maintains this."""
         self._last_leader: dict[str, NodeId] = {}
         self._candidate_terms: dict[str, int] = {}
         """The term in which this node is campaigning, by service. A pre-vote starts no term and does not count."""
@@ -312,6 +286,7 @@ def _create_collector(
             yield from _slot_map_metrics(routers)
             yield from _eventual_metrics(document.routers)
             yield from _counter_metrics(metrics)
+            yield from _latency_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 
     return NodeCollector()
@@ -564,3 +539,37 @@ def _counter_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
         ("wal_fsync_duration_seconds", "Duration of WAL fsyncs.", sync),
     ):
         yield HistogramMetricFamily(f"quorate_{name}", help_text, histogram.buckets(), histogram.sum_s)
+
+
+def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
+    from prometheus_client.metrics_core import CounterMetricFamily, HistogramMetricFamily
+
+    durations = HistogramMetricFamily(
+        "quorate_request_duration_seconds",
+        "Time from receiving a client request to its response, including requests that fail.",
+        labels=["service", "operation", "long_running"],
+    )
+    errors = CounterMetricFamily(
+        "quorate_request_errors",
+        "Client requests that failed, by the API's error code and by who is at fault (client, server).",
+        labels=["service", "operation", "code", "fault"],
+    )
+    for service, requests in metrics.requests.items():
+        for operation in requests.used_operations():
+            labels = [service, operation.name, str(operation.is_long_running).lower()]
+            durations.add_metric(labels, operation.latency.buckets(), operation.latency.sum_s)
+        # An operation can have a long-running form too, and the two share their error series.
+        counts: Counter[tuple[str, ...]] = Counter()
+        for operation in requests.used_operations():
+            for (code, is_server_fault), count in operation.errors.items():
+                counts[service, operation.name, code, "server" if is_server_fault else "client"] += count
+        for error_labels, count in counts.items():
+            errors.add_metric(error_labels, count)
+    round_trips = HistogramMetricFamily(
+        "quorate_peer_round_trip_seconds",
+        "Round-trip time to the peer, including queued messages and both event loops. It is measured every second.",
+        labels=["peer"],
+    )
+    for peer, histogram in metrics.peer_round_trips.items():
+        round_trips.add_metric([str(peer)], histogram.buckets(), histogram.sum_s)
+    yield from (durations, errors, round_trips)

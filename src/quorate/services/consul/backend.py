@@ -33,7 +33,7 @@ from quorate.services.api import (
     RejectReason,
 )
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknownError
+from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknownError, ServerError
 from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore
@@ -220,7 +220,7 @@ class Backend:
     def _encode(self, command: Command) -> bytes:
         limits = self.config.limits
         if self._has_stopped:
-            raise ConsulError(*_REJECTIONS[RejectReason.STOPPING])
+            raise ServerError(*_REJECTIONS[RejectReason.STOPPING])
         if command.adds_data:
             self.check_quota()
         try:
@@ -260,7 +260,7 @@ class Backend:
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.when_current(lambda is_current: None if future.done() else future.set_result(is_current))
         if not await future:
-            raise ConsulError(500, NO_LEADER)
+            raise ServerError(500, NO_LEADER)
         await self.pace()
 
     async def pace(self, flow: Hashable = None, work: int = 0) -> None:
@@ -341,7 +341,7 @@ class Backend:
 
     def on_rejected(self, waiters: Sequence[PendingWrite], reason: RejectReason) -> None:
         for write in waiters:
-            self._complete(write, ConsulError(*_REJECTIONS[reason]))
+            self._complete(write, ServerError(*_REJECTIONS[reason]))
 
     def on_outcome_unknown(self, waiters: Sequence[PendingWrite]) -> None:
         for write in waiters:

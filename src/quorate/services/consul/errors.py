@@ -17,7 +17,11 @@ class ConsulError(Exception):
         self.message = message
 
 
-class OutcomeUnknownError(ConsulError):
+class ServerError(ConsulError):
+    """The node could not serve a valid request. The status cannot say so: Consul also uses 500 for invalid input."""
+
+
+class OutcomeUnknownError(ServerError):
     """A command may have been applied, or may still be."""
 
     def __init__(self, reason: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from quorate.services.consul.backend import Backend
-from quorate.services.consul.errors import NO_LEADER, ConsulError
+from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError
 from quorate.services.consul.expiry_component import ExpiryComponent
 from quorate.services.consul.store import sessions
 from quorate.services.consul.store.state import State
@@ -52,7 +52,7 @@ class SessionTimers(ExpiryComponent):
         """
         is_renewed = await self._renew(session.create_index)
         if is_renewed is None:
-            raise ConsulError(500, NO_LEADER)
+            raise ServerError(500, NO_LEADER)
         return is_renewed
 
     # --- ExpiryHost ------------------------------------------------------------------------------

@@ -156,7 +156,14 @@ class EtcdFrontend:
     def _build_server(self, methods: Mapping[str, Method], endpoints: HttpEndpoints) -> GrpcServer:
         config, options = self._config, self._options
         max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
-        gateway = Gateway(methods, endpoints.handlers(), max_message_bytes, options.max_txn_ops, config.scheduler)
+        gateway = Gateway(
+            methods,
+            endpoints.handlers(),
+            max_message_bytes,
+            options.max_txn_ops,
+            config.scheduler,
+            config.request_metrics,
+        )
         http_options = HttpOptions(
             max_connections=config.limits.max_connections,
             max_body_bytes=2 * max_message_bytes,  # allows for base64 and field names
@@ -176,6 +183,7 @@ class EtcdFrontend:
                 max_streams=MAX_STREAMS,
                 max_unread_bytes=config.limits.max_output_buffer_bytes,
                 drain_timeout_s=DRAIN_TIMEOUT_S,
+                metrics=config.request_metrics,
             ),
             config.scheduler,
             config.memory,

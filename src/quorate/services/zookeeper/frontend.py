@@ -46,6 +46,7 @@ from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import encode_event
 from quorate.services.zookeeper.server.reply_queue import REPLY_FRAME_HEADER, REPLY_HEADER_BYTES
+from quorate.services.zookeeper.server.request_metrics import count_error
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
 from quorate.services.zookeeper.server.write_batcher import PendingConnect, PendingExpiry, Waiter, WriteBatcher
@@ -215,7 +216,7 @@ class ZooKeeperFrontend:
                 scheduler.resume_store_waiters()
             return
         self.counters.record_completed(len(waiters), self.group.now_ms())
-        pack = REPLY_FRAME_HEADER.pack
+        pack, operations = REPLY_FRAME_HEADER.pack, self.context.operations
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):
             if events and not (has_no_watches and events[-1][EVENT_TYPE_INDEX] < commands.SESSION_OPENED):
                 self._publish(zxid, events)
@@ -231,9 +232,13 @@ class ZooKeeperFrontend:
                 )
                 continue
             in_flight.popleft()
+            operations[waiter.op].record(waiter.received_s)
+            code = error or (multi_error(body) if waiter.op == 14 and not events else 0)  # 14 is multi.
+            if code:
+                count_error(operations[waiter.op], code)
             if waiter.audited is not None:
                 waiter.audit_outcome(error, body)
-            elif not events and connection.audit is not None and (error or multi_error(body)) == ErrorCode.NO_AUTH:
+            elif code and code == ErrorCode.NO_AUTH and connection.audit is not None:
                 connection.audit.record_denied_write(waiter.command)
             replies.output.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
             if body:

@@ -12,11 +12,12 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import REGISTRY
 
+from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.wire.admin import NodeStatus
-from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMetrics, PrometheusExporter
+from quorate.node.monitoring.metrics import TRANSFER_REASONS, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import ZooKeeperStore
@@ -237,7 +238,11 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
     quotas = {"objects": {"used_bytes": 1, "limit_bytes": 2, "own_limit_bytes": 3}}
     document = status(groups=[busy_group, shard], routers=[router], quotas=quotas)
-    page = MetricsPage(document, NodeMetrics(["objects/0"]), process=True)
+    metrics = NodeMetrics(["objects/0"])
+    metrics.peer_round_trips[1] = Histogram()
+    metrics.requests["objects"].operation("call").record(0)
+    metrics.requests["objects"].operation("call").count_error("503", is_server_fault=True)
+    page = MetricsPage(document, metrics, process=True)
     for family in page.families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
         name = f"{family.name}_total" if family.type == "counter" else family.name

@@ -11,6 +11,7 @@ from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import MessageDecoder
 from quorate.net.grpc.server.request_headers import RequestInfo
 from quorate.net.grpc.status import Code
+from quorate.net.server.request_metrics import OperationMetrics
 
 if TYPE_CHECKING:
     from quorate.net.grpc.server.connection import ServerConnection
@@ -27,17 +28,29 @@ class ServerCall:
             "excess_bytes",
             "half_closed",
             "handler",
+            "operation",
+            "received_s",
             "request_info",
             "held_bytes",
         ),
         *("is_paused", "is_dispatched", "message", "headers_sent", "stream_id", "unsent_streamed_bytes"),
     )
 
-    def __init__(self, connection: ServerConnection, stream_id: int, request_info: RequestInfo) -> None:
+    def __init__(
+        self,
+        connection: ServerConnection,
+        stream_id: int,
+        request_info: RequestInfo,
+        operation: OperationMetrics,
+        received_s: float,
+    ) -> None:
         self.connection: ServerConnection | None = connection
         """None once the call has ended."""
         self.stream_id = stream_id
         self.request_info = request_info
+        self.operation = operation
+        self.received_s = received_s
+        """The value of `time.perf_counter` when the request's headers arrived."""
         self.deadline_s: float | None = None
         self.decoder: MessageDecoder | None = None
         self.half_closed = False

@@ -33,6 +33,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from itertools import islice
+from time import perf_counter
 from typing import TYPE_CHECKING, Final, cast
 
 from quorate.common.runtime.scheduler import Job, Priority
@@ -42,6 +43,7 @@ from quorate.net.grpc.api import Call, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDecoder, encode_message
 from quorate.net.grpc.server.call import ServerCall
+from quorate.net.grpc.server.call_metrics import count_failure
 from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
 from quorate.net.grpc.server.large_responses import LargeResponseSender
 from quorate.net.grpc.server.non_call_streams import NonCallStreams
@@ -111,6 +113,7 @@ class ServerConnection(asyncio.Protocol):
         "_handshake_timer",
         "_headers_bytes",
         "_http2",
+        "_input_received_s",
         "_is_draining",
         "_is_in_output_budget",
         "_is_write_paused",
@@ -151,6 +154,8 @@ class ServerConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._handshake_timer: asyncio.TimerHandle | None = None
         self._last_received_s = self._loop.time()
+        self._input_received_s = 0.0
+        """The value of `perf_counter` when the socket was last read."""
         self._ping_sent = False
         self._calls: dict[int, ServerCall] = {}
         self._is_write_paused = False
@@ -253,6 +258,7 @@ class ServerConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def data_received(self, data: bytes) -> None:
+        self._input_received_s = perf_counter()
         if self._server.input_scheduler.admit(self, data):
             self.process_input(data)
 
@@ -294,7 +300,8 @@ class ServerConnection(asyncio.Protocol):
                 self._non_call_streams.forward_to_http(event, server.http, self._transport)
             return
         stream_id, data = event.stream_id, event.data
-        self._calls[stream_id] = call = ServerCall(self, stream_id, request_info)
+        operation = server.operations[request_info.path]
+        self._calls[stream_id] = call = ServerCall(self, stream_id, request_info, operation, self._input_received_s)
         self._headers_bytes += request_info.size_bytes
         server.counters.calls += 1
         if request_info.timeout_s is not None:
@@ -482,12 +489,8 @@ class ServerConnection(asyncio.Protocol):
         """End the call with an error status."""
         block = encode_trailers(code, message) if call.headers_sent else encode_trailers_only(code, message)
         self._large_responses.end_stream(call.stream_id, block)
-        self._count_failure(call, code)
+        count_failure(call.operation, code, call.received_s)
         self._end_call(call)
-
-    def _count_failure(self, call: ServerCall, code: Code) -> None:
-        if type(call.request_info.method) is UnaryMethod:
-            self._server.counters.calls_failed[code] += 1
 
     def finish(self, call: ServerCall) -> None:
         """End the call with status OK, without another message."""
@@ -546,16 +549,18 @@ class ServerConnection(asyncio.Protocol):
             Code.DEADLINE_EXCEEDED, "context deadline exceeded"
         )
         self._large_responses.end_stream(call.stream_id, block)
-        self._count_failure(call, Code.DEADLINE_EXCEEDED)
-        self._cancel(call)
+        count_failure(call.operation, Code.DEADLINE_EXCEEDED, call.received_s)
+        self._end_call(call)
 
     def _cancel(self, call: ServerCall) -> None:
         """End a call that the service did not finish itself."""
+        count_failure(call.operation, Code.CANCELLED, call.received_s)
         self._end_call(call)
 
     def _end_call(self, call: ServerCall) -> None:
         """Release all state of a call, and notify its stream handler if it has one."""
         call.connection = None
+        call.operation.record(call.received_s)
         del self._calls[call.stream_id]
         self._headers_bytes -= call.request_info.size_bytes
         if call.deadline_s is not None:

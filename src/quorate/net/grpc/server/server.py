@@ -14,8 +14,8 @@ from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.net.grpc.api import Method, ServerOptions
 from quorate.net.grpc.server.call import ServerCall
+from quorate.net.grpc.server.call_metrics import method_metrics
 from quorate.net.grpc.server.connection import ServerConnection
-from quorate.net.grpc.status import Code
 from quorate.net.http1.server import HttpServer
 from quorate.net.http2.limits import Http2Limits
 from quorate.net.listener import Listener
@@ -38,7 +38,6 @@ class ServerCounters:
 
     __slots__ = (
         "calls",
-        "calls_failed",
         "calls_rejected",
         "connections",
         "connections_dropped",
@@ -61,8 +60,6 @@ class ServerCounters:
         self.calls = 0
         self.calls_rejected = 0
         """Calls rejected for their headers, such as an unknown method or a content type other than gRPC."""
-        self.calls_failed: Counter[Code] = Counter()
-        """Unary calls that ended with a status other than OK, excluding rejected calls."""
         self.streams_opened: Counter[str] = Counter()
         """Streaming calls by method path. They are also included in `calls`."""
         self.streams_ended: Counter[str] = Counter()
@@ -108,6 +105,8 @@ class GrpcServer:
             max_streams=max_streams, reset_burst=max(max_streams, 1_000), control_burst=max(10 * max_streams, 10_000)
         )
         self.counters = ServerCounters()
+        self.operations = method_metrics(methods, options.metrics)
+        """The request metrics of each method, by path."""
         self.deadlines = DeadlineQueue(_expire_calls)
         memory = memory or MemoryBudget()
         self.scheduler = scheduler or Scheduler()

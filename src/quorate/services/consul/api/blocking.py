@@ -33,7 +33,7 @@ from quorate.consensus.api.replica import Leadership
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Row
 from quorate.services.consul.backend import READ_WORK, Backend, Component
-from quorate.services.consul.errors import NO_LEADER, ConsulError, TooManyQueriesError
+from quorate.services.consul.errors import NO_LEADER, ServerError, TooManyQueriesError
 from quorate.services.consul.store.state import READ_BYTES_PER_WORK, RowSource, State, prefix_end
 
 QUERY_BYTES: Final = 2 << 10
@@ -186,7 +186,7 @@ class Query:
         if is_current:
             self._owner.evaluate(self)
         else:
-            self._owner.fail(self, ConsulError(500, NO_LEADER))
+            self._owner.fail(self, ServerError(500, NO_LEADER))
 
     def cancel(self) -> None:
         self._owner.finish(self)
@@ -501,7 +501,7 @@ class BlockingQueries(Component):
     def _fail_consistent(self, queries: Iterable[Query]) -> Steps[None]:
         for query in queries:
             if not query.is_stale:
-                self.fail(query, ConsulError(500, NO_LEADER))
+                self.fail(query, ServerError(500, NO_LEADER))
             yield READ_WORK
 
     # --- Hooks ---------------------------------------------------------------------------------
@@ -528,7 +528,7 @@ class BlockingQueries(Component):
     async def stop(self) -> None:
         self._deadlines.close()
         for query in list(self._parked):
-            self.fail(query, ConsulError(500, "the node is stopping"))
+            self.fail(query, ServerError(500, "the node is stopping"))
 
     def stats(self) -> dict[str, int]:
         return {"blocking_queries": len(self._parked)}

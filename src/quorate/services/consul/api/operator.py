@@ -19,7 +19,7 @@ from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
 from quorate.services.consul.agent.liveness import Liveness, agent_id
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.backend import Backend, Component
-from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError
+from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError, ServerError
 
 LOG: Final = logging.getLogger("quorate.consul")
 
@@ -87,7 +87,7 @@ async def _read_servers(request: Request) -> list[tuple[Member, str, dict[str, A
     request.authorizer.require("operator", "", "read")
     if not request.is_stale:
         if not await cluster.sync_members():
-            raise ConsulError(500, NO_LEADER)
+            raise ServerError(500, NO_LEADER)
         await backend.sync()
     names = {agent.node.id: agent.node.name for agent in backend.component(Liveness).agents()}
     membership, leader = cluster.membership(), backend.group.leadership.leader
@@ -133,7 +133,7 @@ async def get_health(request: Request) -> Response:
 async def _find_member(backend: Backend, field: str, value: str) -> Member:
     cluster = _cluster(backend)
     if not await cluster.sync_members():
-        raise ConsulError(500, NO_LEADER)
+        raise ServerError(500, NO_LEADER)
     for member in cluster.members():
         if value == (member.address if field == "address" else _server_id(backend, member)):
             return member
@@ -190,7 +190,7 @@ class LeaderTransfer(Component):
         group = self.backend.group
         leader = group.leadership.leader
         if leader is None:
-            raise ConsulError(500, NO_LEADER)
+            raise ServerError(500, NO_LEADER)
         if leader == group.node_id:
             await _cluster(self.backend).transfer_leadership(target)
             return

@@ -33,7 +33,7 @@ from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_B
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
-from quorate.services.consul.errors import ConsulError, TooManyQueriesError
+from quorate.services.consul.errors import ConsulError, ServerError, TooManyQueriesError
 from quorate.services.consul.store.state import Command, State
 
 _log = logging.getLogger(__name__)
@@ -192,11 +192,14 @@ class Request:
         """Return the response for a handler's exception. Denials are audited, and unexpected exceptions logged."""
         if not isinstance(error, ConsulError):
             _log.error("%s failed: %s", self.operation, error, exc_info=error)
-            error = ConsulError(500, "internal error; see the node's log for details")
+            error = ServerError(500, "internal error; see the node's log for details")
         if error.status == 403:
             self.record_denial(error.message)
         headers = (CONNECTION_CLOSE,) if isinstance(error, TooManyQueriesError) else ()
-        return Response(HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"), headers)
+        is_client_error = error.status == 500 and not isinstance(error, ServerError)
+        return Response(
+            HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"), headers, is_client_error
+        )
 
     def record_denial(self, reason: str) -> None:
         if (audit := self.backend.config.audit) is not None:

@@ -13,6 +13,7 @@ from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
 from quorate.net.http1.rebinding import foreign_host
+from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api import acl, events, kv, operator, process, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries
@@ -91,6 +92,20 @@ class Router:
         self._handlers: dict[str, dict[str, Callable[[Request], HandlerResult]]] = {}
         for route in ROUTES:
             self._handlers.setdefault(route.path, {})[route.method] = route.handler
+        metrics = backend.config.request_metrics
+        self._other_operation = metrics.operation(OTHER_OPERATION)
+        self._operations = {
+            (route.method, route.path, waits): metrics.operation(f"{route.method} {route.path}", is_long_running=waits)
+            for route in ROUTES
+            for waits in (False, True)
+        }
+
+    def find_operation(self, http: messages.Request | None) -> OperationMetrics:
+        """Return the metrics of a request's route. Blocking queries and snapshots count as long-running."""
+        if http is None or (prefix := self._match(http.path)) is None:
+            return self._other_operation
+        waits = "index=" in http.query or prefix == snapshot.PATH
+        return self._operations.get((http.method, prefix, waits), self._other_operation)
 
     def handle(self, http: messages.Request) -> HandlerResult:
         if self._backend.store.is_applying:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from time import perf_counter
 
 from dns.name import Name
+from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
@@ -24,7 +25,7 @@ class DnsService(Component):
         super().__init__(backend)
         self._default_authorizer = default_authorizer
         self._address = backend.config.extra_addresses.get("dns")
-        self.respond = partial(respond, self._resolve, backend.settings.dns_enable_truncate)
+        self._operation = backend.config.request_metrics.operation("DNS")
         self.server = DnsServer(self.respond, InputScheduler(backend.config.scheduler, backend.config.memory))
 
     async def start(self) -> None:
@@ -40,6 +41,16 @@ class DnsService(Component):
 
     def stats(self) -> dict[str, int]:
         return {"dns_queries": self.server.query_count, "dns_queries_dropped": self.server.dropped_count}
+
+    def respond(self, query: bytes, is_tcp: bool) -> Steps[bytes | None]:
+        """Return the response to a query, or None if the bytes must be ignored."""
+        received_s = perf_counter()
+        response = yield from respond(self._resolve, self.backend.settings.dns_enable_truncate, query, is_tcp)
+        if response is not None:
+            self._operation.record(received_s)
+            if code := response[3] & 0xF:
+                self._operation.count_error(Rcode(code).name, code == Rcode.SERVFAIL)
+        return response
 
     def _resolve(self, name: Name, type_: RdataType, limit: int) -> Steps[Resolution]:
         """Advance a lookup, but only while no command is partly applied."""

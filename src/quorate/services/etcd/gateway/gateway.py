@@ -6,10 +6,12 @@ Responses and errors have the same format as in etcd 3.5. Source: grpc-gateway 1
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from itertools import islice
+from time import perf_counter
 from types import MappingProxyType
 from typing import Final
 
@@ -19,6 +21,7 @@ from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.net.grpc.api import Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path_error
+from quorate.net.grpc.server.call_metrics import count_failure, method_metrics
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import (
     AnyResponse,
@@ -28,6 +31,7 @@ from quorate.net.http1.messages import (
     StreamingResponse,
     text_response,
 )
+from quorate.net.server.request_metrics import OTHER_OPERATION, RequestMetrics
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.json_decode import (
     MAX_ELEMENTS,
@@ -88,6 +92,7 @@ class Gateway:
         max_message_bytes: int,
         max_txn_ops: int,
         scheduler: Scheduler,
+        metrics: RequestMetrics,
     ) -> None:
         """Create a gateway for the gRPC server's `methods`, and for the GET `endpoints`. Both are keyed by path."""
         self._methods = methods
@@ -97,6 +102,8 @@ class Gateway:
         self._max_message_bytes = max_message_bytes
         self._max_elements = max(MAX_ELEMENTS, ELEMENTS_PER_OPERATION * max_txn_ops)
         self._scheduler = scheduler
+        self._operations = method_metrics(methods, metrics)
+        self._other_operation = metrics.operation(OTHER_OPERATION)
 
     def handle(self, request: Request) -> HandlerResult:
         """Handle one HTTP request. This is the callback of `quorate.net.http1.server.HttpServer`."""
@@ -121,6 +128,7 @@ class Gateway:
         return plain_error(HTTPStatus.NOT_FOUND, "" if path.startswith("/v3/") else "404 page not found")
 
     async def _dispatch(self, route: Route, request: Request) -> AnyResponse:
+        operation, received_s = self._operations.get(route.method, self._other_operation), perf_counter()
         try:
             method = self._methods.get(route.method)
             if method is None:
@@ -131,7 +139,13 @@ class Gateway:
             await self._wait_for_time(REQUEST_COST_US + 3 * elements + len(request.body) // 100)
             return await (self._call_streaming if route.server_streaming else self._call_unary)(method, route, request)
         except GrpcError as error:
+            count_failure(operation, error.code, received_s)
             return _error_response(error)
+        except asyncio.CancelledError:
+            count_failure(operation, Code.CANCELLED, received_s)
+            raise
+        finally:
+            operation.record(received_s)
 
     async def _wait_for_time(self, cost_us: int) -> None:
         """Wait until a JSON conversion of this estimated cost may run.
@@ -172,7 +186,7 @@ class Gateway:
         assert isinstance(method, StreamingMethod)
         values = self._parse_body(route, request)
         first_messages = [self._to_protobuf(route, value) for value in islice(values, 1)]
-        call = HttpCall(request)
+        call, received_s = HttpCall(request), perf_counter()
         handler = call.open(method)
         try:
             await self._send_requests(
@@ -180,6 +194,7 @@ class Gateway:
             )
             response = await call.next_response()
         except GrpcError as error:
+            count_failure(self._operations[route.method], error.code, received_s)
             return Response(
                 HTTP_STATUS_BY_CODE.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR),
                 JSON_CONTENT_TYPE,

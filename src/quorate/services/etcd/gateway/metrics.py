@@ -7,6 +7,7 @@ more detailed.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
@@ -129,27 +130,35 @@ class EtcdMetrics:
         yield from self._collect_grpc()
 
     def _collect_grpc(self) -> Iterator[Metric]:
-        from prometheus_client.metrics_core import CounterMetricFamily
+        from prometheus_client.metrics_core import CounterMetricFamily, HistogramMetricFamily
 
-        counters = self.server.counters
-        label_names = ["grpc_type", "grpc_service"]
-        started = CounterMetricFamily("grpc_server_started_total", "Number of RPCs started.", labels=label_names)
+        names = ["grpc_type", "grpc_service", "grpc_method"]
+        started = CounterMetricFamily("grpc_server_started_total", "Number of RPCs started.", labels=names)
         handled = CounterMetricFamily(
-            "grpc_server_handled_total", "Number of RPCs completed.", labels=[*label_names, "grpc_method", "grpc_code"]
+            "grpc_server_handled_total", "Number of RPCs completed.", labels=[*names, "grpc_code"]
         )
-        unary_calls = counters.calls - sum(counters.streams_opened.values())
-        started.add_metric(["unary", ""], unary_calls)
+        durations = HistogramMetricFamily("grpc_server_handling_seconds", "Latency of unary RPCs.", labels=names)
+        counters = self.server.counters
         for path, count in counters.streams_opened.items():
-            _, service, method = path.split("/")
-            started.add_metric(["bidi_stream", service], count)
-            handled.add_metric(["bidi_stream", service, method, "OK"], counters.streams_ended.get(path, 0))
-        handled.add_metric(["unary", "", "", "OK"], unary_calls - sum(counters.calls_failed.values()))
-        for code, count in counters.calls_failed.items():
-            handled.add_metric(["unary", "", "", _go_code_name(code)], count)
-        yield started
-        yield handled
+            labels = ["bidi_stream", *path.split("/")[1:]]
+            started.add_metric(labels, count)
+            handled.add_metric([*labels, "OK"], counters.streams_ended.get(path, 0))
+        for path, operation in self.server.operations.items():
+            if operation.is_long_running or not (count := operation.latency.count):
+                continue
+            labels = ["unary", *path.split("/")[1:]]
+            started.add_metric(labels, count)
+            durations.add_metric(labels, operation.latency.buckets(), operation.latency.sum_s)
+            counts = Counter({Code.OK: count - sum(operation.errors.values())})
+            for (code_name, _), error_count in operation.errors.items():
+                counts[Code[code_name]] += error_count
+            for code, code_count in counts.items():
+                handled.add_metric([*labels, _go_code_name(code)], code_count)
+        yield from (started, handled, durations)
 
 
 def _go_code_name(code: Code) -> str:
     """Return the name of a status code as grpc-go spells it."""
+    if code is Code.OK:
+        return "OK"
     return "Canceled" if code is Code.CANCELLED else "".join(word.capitalize() for word in code.name.split("_"))

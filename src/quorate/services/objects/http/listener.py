@@ -36,6 +36,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import lru_cache, partial, reduce
 from http import HTTPStatus
+from types import MappingProxyType
 from typing import Final, Protocol
 from urllib.parse import unquote
 
@@ -52,6 +53,7 @@ from quorate.net.http1.messages import (
 )
 from quorate.net.http1.rebinding import foreign_host
 from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
@@ -94,6 +96,16 @@ from quorate.services.web import load_page
 KEEP_ALIVE_S: Final = 75.0
 DRAIN_TIMEOUT_S: Final = 1.0
 """How long in-flight requests may take to finish when the node stops."""
+OPERATION_NAMES: Final = MappingProxyType(
+    {
+        ("POST", 3): "call",
+        ("POST", 1): "transaction",
+        ("GET", 2): "read",
+        ("GET", 1): "list",
+        ("DELETE", 2): "delete",
+    }
+)
+"""The name in the request metrics, by HTTP method and number of path segments."""
 
 
 class RequestExecutor(EventualHost, Protocol):
@@ -173,7 +185,10 @@ class HttpListener:
             response_timeout_s=None,
             connections=config.connections,
             response_headers=None if self._cors is None else self._cors.response_headers,
+            find_operation=self._find_operation,
         )
+        self._operations = {route: config.request_metrics.operation(name) for route, name in OPERATION_NAMES.items()}
+        self._other_operation = config.request_metrics.operation(OTHER_OPERATION)
         self._server = HttpServer(
             with_audit_log(self._handle_request, config.audit, self._principal_of),
             options,
@@ -232,6 +247,11 @@ class HttpListener:
                 "nodes": {str(node): url for node, url in self._node_urls().items()},
             }
         )
+
+    def _find_operation(self, request: Request | None) -> OperationMetrics:
+        if request is None or request.path.startswith("/-") or request.path in ("/", "/openapi.json"):
+            return self._other_operation
+        return self._operations.get((request.method, request.path.count("/")), self._other_operation)
 
     def _handle_request(self, request: Request) -> HandlerResult:
         try:

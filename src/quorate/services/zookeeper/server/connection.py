@@ -22,11 +22,13 @@ import asyncio
 import enum
 from collections.abc import Iterator
 from functools import partial
+from time import perf_counter
 from typing import Final, Protocol, cast
 
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.net.server.error_reporting import report_contained_error
+from quorate.net.server.request_metrics import OperationMetrics
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse, Op, ReconfigRequest
@@ -42,6 +44,7 @@ from quorate.services.zookeeper.server.request_buffer import (
     FrameError,
     RequestBuffer,
 )
+from quorate.services.zookeeper.server.request_metrics import count_error
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.store.commands import EDIT_ZNODE, write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
@@ -98,11 +101,13 @@ class PauseReason:
 class PendingWrite:
     """A ZooKeeper client's write that was submitted to the consensus group and is waiting for its result."""
 
-    __slots__ = ("audited", "command", "connection", "reply", "xid")
+    __slots__ = ("audited", "command", "connection", "op", "received_s", "reply", "xid")
 
-    def __init__(self, connection: Connection, xid: int) -> None:
+    def __init__(self, connection: Connection, xid: int, op: int) -> None:
         self.connection = connection
         self.xid = xid
+        self.op = op
+        self.received_s = connection.received_s
         self.command = b""
         """The submitted command, from which the audit log describes a denial."""
         self.reply: bytes | None = None
@@ -162,6 +167,8 @@ class Connection(asyncio.Protocol):
         "local_session",
         "pause_reasons",
         "peer",
+        "pending_request",
+        "received_s",
         "replies",
         "request_count",
         "request_count_at_reset",
@@ -205,6 +212,10 @@ class Connection(asyncio.Protocol):
         """Whether the connection is in the scheduler's flush queue."""
         self.held_input_bytes = 0
         """Size of a large backlog. This and the unsent replies count against the shared output budget."""
+        self.received_s = 0.0
+        """The value of `perf_counter` when the socket was last read. Request latencies are measured from it."""
+        self.pending_request: tuple[OperationMetrics, float] | None = None
+        """The metrics and the `received_s` of the request for which parsing is paused, such as a sync."""
         self.request_count = 0
         self.request_count_at_reset = 0
         """The requests that had been answered at the last `crst` command."""
@@ -229,6 +240,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.state is not ConnectionState.CLOSED:
+            self._record_unanswered()
             self.state = ConnectionState.CLOSED
             for write in self.replies.in_flight:
                 write.audit_outcome(None)
@@ -262,6 +274,7 @@ class Connection(asyncio.Protocol):
         self.context.output_budget.update(self, self.replies.unsent_bytes + held_input_bytes)
 
     def data_received(self, data: bytes) -> None:
+        self.received_s = perf_counter()
         if self.context.input_scheduler.admit(self, data):
             self.process_input(data)
 
@@ -336,6 +349,7 @@ class Connection(asyncio.Protocol):
         if request is not None:
             self.state = ConnectionState.OPENING
             self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
+            self._start_request(Op.CREATE_SESSION)
             self.host.open_session(self, request)
         return size
 
@@ -370,7 +384,7 @@ class Connection(asyncio.Protocol):
                 self._authenticate(xid, op, data[offset + 12 : end])
             else:
                 reason = "the client sent a request without satisfying zookeeper.require_authentication"
-                self._refuse(xid, ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH, b"", reason)
+                self._refuse(xid, op, ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH, b"", reason)
             offset = end
         return offset
 
@@ -388,7 +402,7 @@ class Connection(asyncio.Protocol):
         max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size, readable_acl = len(data), OPEN_ACL  # The last ACL that allowed a read needs no second check.
-        offset = produced_bytes = count = self.requests.needed_bytes = 0
+        offset = produced_bytes = count = inline_reads = self.requests.needed_bytes = 0
         while True:
             if size - offset >= 16:
                 length, xid, op, path_bytes = unpack_header_and_length(data, offset)
@@ -411,10 +425,13 @@ class Connection(asyncio.Protocol):
                 if znode is None:
                     append_output(REPLY_FRAME_HEADER.pack(16, xid, zxid, -101))
                     produced_bytes += 20
+                    inline_reads += 1
+                    context.operations[4].count_error("NO_NODE", False)
                 elif znode.acl != readable_acl and not self.has_permission(znode.acl, Permission.READ):
                     produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
                 elif data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
                     self.replies.add(xid, ErrorCode.THROTTLED_OP)
+                    self._record(op, ErrorCode.THROTTLED_OP)
                 else:
                     readable_acl = znode.acl
                     reply_bytes = 84 + len(znode.data_buffer)
@@ -422,11 +439,12 @@ class Connection(asyncio.Protocol):
                     append_output(znode.data_buffer)
                     append_output(znode.stat)
                     produced_bytes += reply_bytes
+                    inline_reads += 1
             elif (op in WRITE_OPS or (op == EDIT_ZNODE and self.is_console)) and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
-                write = PendingWrite(self, xid)
+                write = PendingWrite(self, xid, op)
                 if self.audit is not None:
                     write.audited = self.audit.describe(op, data[offset + 12 : end])
                 in_flight.append(write)
@@ -455,6 +473,8 @@ class Connection(asyncio.Protocol):
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 break
         self.replies.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
+        if inline_reads:
+            context.operations[4].record(self.received_s, inline_reads)
         self.request_count += count
         context.counters.requests += count
         self.scheduler.schedule(self)
@@ -498,10 +518,12 @@ class Connection(asyncio.Protocol):
         if self.audit is not None:
             self.audit.record_request(op, record, code)
         if isinstance(body, bytes):
+            self._record(op, code)
             return self.replies.add(xid, code, body)
         if body is not None:
             self.pause_reasons |= PauseReason.BUILDING_REPLY
             slot = self.replies.reserve()
+            self._start_request(op)
             self.scheduler.start_task(self._reply_in_steps(xid, self.context.store.zxid, slot, body))
             if not self.pause_reasons & PauseReason.BUILDING_REPLY:
                 # The reply was completed in the first step, for example from a cached child list.
@@ -517,6 +539,7 @@ class Connection(asyncio.Protocol):
             self.close()
         if self.audit is not None:
             self.audit.record_request(op, record, code)
+        self._record(op, code)
         return self.replies.add(xid, code)
 
     def _reply_in_steps(self, xid: int, zxid: int, slot: int, steps: Steps[ReplyParts]) -> Steps[None]:
@@ -527,6 +550,7 @@ class Connection(asyncio.Protocol):
         except StopIteration as stop:
             if self.is_active():
                 self.replies.fill(slot, xid, zxid, stop.value)
+                self._finish_request(ErrorCode.OK)
         self.unpause(PauseReason.BUILDING_REPLY)
         self.scheduler.schedule(self)
 
@@ -542,6 +566,7 @@ class Connection(asyncio.Protocol):
         if self.audit is not None:
             self.audit.record_request(op, data[12 : 4 + length], ErrorCode.SESSION_MOVED)
         self.replies.add_without_zxid(xid, ErrorCode.SESSION_MOVED)
+        self._record(op, ErrorCode.SESSION_MOVED)
         self.close()
         return len(data)
 
@@ -564,18 +589,20 @@ class Connection(asyncio.Protocol):
             body = self.authenticator.handle_request(op, record)
         except AuthenticationError as error:
             # The Java client reads a token from every reply during a SASL exchange, even from an error.
-            self._refuse(xid, error.code, pack_buffer(None) if op == Op.SASL else b"", str(error))
+            self._refuse(xid, op, error.code, pack_buffer(None) if op == Op.SASL else b"", str(error))
             return 0
         self.command_prefix = write_prefix(self.session, self.epoch, self.authenticator.identities)
         self.scheduler.schedule(self)
+        self._record(op, ErrorCode.OK)
         return self.replies.add_without_zxid(xid, ErrorCode.OK, body)
 
-    def _refuse(self, xid: int, code: int, body: bytes, reason: str) -> None:
+    def _refuse(self, xid: int, op: int, code: int, body: bytes, reason: str) -> None:
         """Report a failed authentication and close the connection, ignoring any requests that follow."""
         self.context.log_throttled("auth", "closing %s: authentication failed: %s", self.peer, reason)
         if self.audit is not None:
             self.audit.record_denial("authenticate", reason)
         self.replies.add_without_zxid(xid, code, body)
+        self._record(op, code)
         self.pause_reasons |= PauseReason.CLOSING
         self.close()
 
@@ -584,14 +611,17 @@ class Connection(asyncio.Protocol):
     def sync(self, xid: int, body: bytes) -> None:
         """Reply to a sync once this node has reached the read index. Parsing is paused until then."""
         self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
+        self._start_request(Op.SYNC)
         self.context.group.read_index(partial(self._finish_sync, xid, body))
 
     def _finish_sync(self, xid: int, body: bytes, is_confirmed: bool) -> None:
         if self.state is ConnectionState.MOVED:
             self.replies.add_without_zxid(xid, ErrorCode.SESSION_MOVED)
+            self._finish_request(ErrorCode.SESSION_MOVED)
             self.close()
         elif self.state is ConnectionState.OPEN and is_confirmed:
             self.replies.add(xid, ErrorCode.OK, body)
+            self._finish_request(ErrorCode.OK)
             self.scheduler.schedule(self)
             self.unpause(PauseReason.SYNC_OR_CONNECT)
         elif self.state is ConnectionState.OPEN:
@@ -600,11 +630,13 @@ class Connection(asyncio.Protocol):
     def reconfig(self, xid: int, request: ReconfigRequest) -> None:
         """Start a reconfig. Later requests are not parsed until it has finished."""
         self.pause_reasons |= PauseReason.RECONFIG
+        self._start_request(Op.RECONFIG)
         self.host.start_reconfig(self, xid, request)
 
     def finish_reconfig(self, xid: int, code: int, body: bytes) -> None:
         if self.state is ConnectionState.OPEN:
             self.replies.add(xid, code, body)
+            self._finish_request(code)
             self.scheduler.schedule(self)
             self.unpause(PauseReason.RECONFIG)
         else:
@@ -614,6 +646,10 @@ class Connection(asyncio.Protocol):
     def reject_write(self, write: PendingWrite, code: int) -> None:
         """Fail a write with `code`. If earlier writes are still in flight, the reply is held until they complete."""
         write.audit_outcome(code)
+        if self.state is not ConnectionState.CLOSED:
+            operation = self.context.operations[write.op]
+            operation.record(write.received_s)
+            count_error(operation, code)
         self.replies.reject(write, code, self.state is ConnectionState.MOVED)
         if not self.replies.in_flight:
             self.unpause(PauseReason.PENDING_WRITES)
@@ -636,12 +672,14 @@ class Connection(asyncio.Protocol):
     def _start_serving(self, response: ConnectResponse) -> None:
         self.state, self.timeout_ms = ConnectionState.OPEN, response.timeout_ms
         self.replies.add_connect_response(response)
+        self._finish_request(ErrorCode.OK)
         self.scheduler.schedule(self)
         self.unpause(PauseReason.SYNC_OR_CONNECT)
 
     def reject_session(self, has_read_only_flag: bool) -> None:
         """Send a connect response with timeout 0, which tells the client that its session has expired, and close."""
         self.replies.add_connect_response(ConnectResponse(0, 0, bytes(16), False if has_read_only_flag else None))
+        self._finish_request(ErrorCode.SESSION_EXPIRED)
         self.close()
 
     def on_session_moved(self) -> None:
@@ -653,6 +691,39 @@ class Connection(asyncio.Protocol):
             self.state = ConnectionState.MOVED
             self.session = 0
             self.host.connection_closing(self)
+
+    # --- metrics ---------------------------------------------------------------------------------------
+
+    def _record(self, op: int, code: int) -> None:
+        """Record a request that was answered as soon as it was parsed."""
+        operation = self.context.operations[op]
+        operation.record(self.received_s)
+        if code:
+            count_error(operation, code)
+
+    def _start_request(self, op: int) -> None:
+        self.pending_request = (self.context.operations[op], self.received_s)
+
+    def _finish_request(self, code: int) -> None:
+        if self.pending_request is not None:
+            (operation, received_s), self.pending_request = self.pending_request, None
+            operation.record(received_s)
+            if code:
+                count_error(operation, code)
+
+    def _record_unanswered(self) -> None:
+        """Record the requests of a lost connection. A server without a leader fails requests by disconnecting."""
+        operations = self.context.operations
+        requests = [(operations[write.op], write.received_s) for write in self.replies.in_flight if write.reply is None]
+        if self.pending_request is not None:
+            requests.append(self.pending_request)
+            self.pending_request = None
+        for operation, received_s in requests:
+            operation.record(received_s)
+            if self.state is ConnectionState.CLOSING:
+                count_error(operation, ErrorCode.CONNECTION_LOSS)
+            else:
+                operation.count_abandoned(ErrorCode.CONNECTION_LOSS.name, received_s)
 
     # --- pausing ---------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.server.child_lists import ChildListCache
+from quorate.services.zookeeper.server.request_metrics import MetricsByOp
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import ZooKeeperStore
@@ -42,6 +43,7 @@ class ServerContext(Generic[C]):
         self.watches: WatchManager[C] = WatchManager(config.memory)
         self.keepalives = keepalive_batches.KeepAliveBatcher()
         self.counters = ServerStats()
+        self.operations = MetricsByOp(config.request_metrics)
         self.commands: list[bytes] = []
         """The commands that will be submitted at the end of this event loop iteration."""
         self.waiters: list[Waiter] = []

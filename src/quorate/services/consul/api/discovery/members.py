@@ -13,7 +13,7 @@ from quorate.services.consul.agent.liveness import Agent, Liveness
 from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.operator import leader_address
 from quorate.services.consul.api.request import Request, Route
-from quorate.services.consul.errors import NO_LEADER, ConsulError
+from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError
 from quorate.services.consul.store import catalog_rows as rows
 
 CONSUL_VERSION: Final = "1.7.3"
@@ -29,7 +29,7 @@ def describe_self(request: Request) -> Response:
     agents = backend.component(Liveness).agents()
     agent = next((each for each in agents if rows.fold_case(each.node.name) == rows.fold_case(name)), None)
     if agent is None:  # This node has not had a leader since it first started.
-        raise ConsulError(500, NO_LEADER)
+        raise ServerError(500, NO_LEADER)
     config = {"Datacenter": datacenter, "NodeName": name, "NodeID": agent.node.id, "Version": CONSUL_VERSION}
     is_leader = backend.group.leadership.leader == backend.group.node_id
     return request.respond(
