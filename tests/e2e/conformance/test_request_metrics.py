@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from quorate.node.admin.server import CACHE_TTL_MS
 from quorate.services.registry import SERVICES
 from tests.support.conformance.driver import Client, Driver, Refused, StartDriver
-from tests.support.conformance.drivers import running_drivers
+from tests.support.conformance.drivers import quota_settings, running_drivers
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually, pause
 
 pytestmark = pytest.mark.processes
@@ -57,7 +57,7 @@ def test_invalid_request_is_the_fault_of_the_client(driver: Driver) -> None:
 
 
 def test_write_at_the_quota_is_the_fault_of_the_server(start_driver: StartDriver) -> None:
-    driver = start_driver({"limits": {"quota_bytes": 1 << 20}, "etcd": {"quota_bytes": 1 << 20}})
+    driver = start_driver(quota_settings(1 << 20))
     client = driver.connect(driver.root)
     errors = total(driver, ERRORS, fault="server")
     with pytest.raises(Refused):
