@@ -55,9 +55,13 @@ CLOCK_METHODS = {"now", "utcnow", "today", "fromtimestamp", "timestamp", "astime
 A pure module that imports `datetime` must not refer to them, not even as a `default_factory`.
 """
 
-UNUSED_BY_STORES = {("quorate.services.api", "quorate.common.runtime.scheduler")}
-"""Imports that need not be pure. `FrontendConfig` shares a module with `Store`, and holds the scheduler. A store that
-imports the scheduler itself still fails the test.
+UNUSED_BY_STORES = {
+    ("quorate.services.api", "quorate.common.runtime.scheduler"),
+    ("quorate.services.api", "quorate.common.security.outbound_policy"),
+    ("quorate.services.api", "quorate.net.server.request_metrics"),
+}
+"""Imports that need not be pure. `FrontendConfig` shares a module with `Store`, and holds objects of these modules. A
+store that imports one of them itself still fails the test.
 """
 
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__", "hash", "id"}

@@ -158,23 +158,10 @@ class Node:
         self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
         self.members = ClusterStore()
         """The cluster's membership, as far as this node has applied it."""
-        self._admission = PeerAdmission(
-            config,
-            self._identity,
-            self.members,
-            [hosted.service.name for hosted in services],
-            __version__,
-            has_quarantined_member(environment.disk),
-            self._now_ms,
-            self._on_became_member,
-            self._fail,
-            lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
-            has_fixed_services=find_service is None,
-        )
+        self._admission = self._build_peer_admission(services, has_fixed_services=find_service is None)
         secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
         self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
-        self._monitor.metrics.peer_round_trips = self._links.round_trips
         self.cluster_listeners = ClusterListeners(
             config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
         )
@@ -215,10 +202,26 @@ class Node:
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))
 
+    def _build_peer_admission(self, services: list[HostedService], *, has_fixed_services: bool) -> PeerAdmission:
+        return PeerAdmission(
+            self.config,
+            self._identity,
+            self.members,
+            [hosted.service.name for hosted in services],
+            __version__,
+            has_quarantined_member(self._environment.disk),
+            self._now_ms,
+            self._on_became_member,
+            self._fail,
+            lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
+            has_fixed_services=has_fixed_services,
+        )
+
     def _build_admin_router(self) -> AdminRouter:
         authorizer, audit = self._security.authorizer, self._security.audit
         if self.config.listen.admin == NO_ADDRESS:
             return AdminRouter({}, authorizer)  # avoids the slow import of prometheus-client
+        self._monitor.metrics.peer_round_trips = self._links.round_trips
         # A simulated node has no process metrics.
         metrics = PrometheusExporter(
             self.status,

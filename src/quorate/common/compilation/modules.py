@@ -192,7 +192,6 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.zookeeper.server.reply_queue",
             "quorate.services.zookeeper.server.request_buffer",
             "quorate.services.zookeeper.server.scheduler",
-            "quorate.services.zookeeper.server.stats",
             "quorate.services.zookeeper.server.storage_quota",
             "quorate.services.zookeeper.server.watches",
             "quorate.services.zookeeper.server.write_batcher",

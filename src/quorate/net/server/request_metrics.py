@@ -36,10 +36,10 @@ class OperationMetrics:
         """Record the end of `count` requests that were received when `time.perf_counter()` was `received_s`."""
         self.latency.observe(perf_counter() - received_s, count)
 
-    def count_error(self, code: str, is_server_fault: bool) -> None:
-        """Count the failure of a request. The caller also records its end."""
+    def count_error(self, code: str, is_server_fault: bool, count: int = 1) -> None:
+        """Count failed requests. The caller also records their end."""
         key = (code, is_server_fault)
-        self.errors[key] = self.errors.get(key, 0) + 1
+        self.errors[key] = self.errors.get(key, 0) + count
 
     def count_abandoned(self, code: str, received_s: float) -> None:
         """Count a request whose client has disconnected, or has let its deadline pass.

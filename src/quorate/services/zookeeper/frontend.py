@@ -46,9 +46,9 @@ from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import encode_event
 from quorate.services.zookeeper.server.reply_queue import REPLY_FRAME_HEADER, REPLY_HEADER_BYTES
-from quorate.services.zookeeper.server.request_metrics import count_error
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
+from quorate.services.zookeeper.server.stats import count_error
 from quorate.services.zookeeper.server.write_batcher import PendingConnect, PendingExpiry, Waiter, WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission

@@ -44,8 +44,8 @@ from quorate.services.zookeeper.server.request_buffer import (
     FrameError,
     RequestBuffer,
 )
-from quorate.services.zookeeper.server.request_metrics import count_error
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
+from quorate.services.zookeeper.server.stats import count_error
 from quorate.services.zookeeper.store.commands import EDIT_ZNODE, write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
@@ -103,12 +103,12 @@ class PendingWrite:
 
     __slots__ = ("audited", "command", "connection", "op", "received_s", "reply", "xid")
 
-    def __init__(self, connection: Connection, xid: int, op: int) -> None:
+    def __init__(self, connection: Connection, xid: int, op: int, command: bytes) -> None:
         self.connection = connection
         self.xid = xid
         self.op = op
         self.received_s = connection.received_s
-        self.command = b""
+        self.command = command
         """The submitted command, from which the audit log describes a denial."""
         self.reply: bytes | None = None
         """The encoded reply, if the write was rejected while an earlier write of the connection was still in flight."""
@@ -402,7 +402,7 @@ class Connection(asyncio.Protocol):
         max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size, readable_acl = len(data), OPEN_ACL  # The last ACL that allowed a read needs no second check.
-        offset = produced_bytes = count = inline_reads = self.requests.needed_bytes = 0
+        offset = produced_bytes = count = hits = misses = self.requests.needed_bytes = 0
         while True:
             if size - offset >= 16:
                 length, xid, op, path_bytes = unpack_header_and_length(data, offset)
@@ -425,8 +425,7 @@ class Connection(asyncio.Protocol):
                 if znode is None:
                     append_output(REPLY_FRAME_HEADER.pack(16, xid, zxid, -101))
                     produced_bytes += 20
-                    inline_reads += 1
-                    context.operations[4].count_error("NO_NODE", False)
+                    misses += 1
                 elif znode.acl != readable_acl and not self.has_permission(znode.acl, Permission.READ):
                     produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
                 elif data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
@@ -439,17 +438,16 @@ class Connection(asyncio.Protocol):
                     append_output(znode.data_buffer)
                     append_output(znode.stat)
                     produced_bytes += reply_bytes
-                    inline_reads += 1
+                    hits += 1
             elif (op in WRITE_OPS or (op == EDIT_ZNODE and self.is_console)) and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
-                write = PendingWrite(self, xid, op)
+                write = PendingWrite(self, xid, op, self.command_prefix + data[offset + 8 : end])
                 if self.audit is not None:
                     write.audited = self.audit.describe(op, data[offset + 12 : end])
                 in_flight.append(write)
-                write.command = command = self.command_prefix + data[offset + 8 : end]
-                context.commands.append(command)
+                context.commands.append(write.command)
                 context.waiters.append(write)
                 if op == 14:
                     context.has_multi = True
@@ -473,10 +471,7 @@ class Connection(asyncio.Protocol):
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 break
         self.replies.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
-        if inline_reads:
-            context.operations[4].record(self.received_s, inline_reads)
-        self.request_count += count
-        context.counters.requests += count
+        self._count_requests(count, hits, misses)
         self.scheduler.schedule(self)
         return offset
 
@@ -693,6 +688,16 @@ class Connection(asyncio.Protocol):
             self.host.connection_closing(self)
 
     # --- metrics ---------------------------------------------------------------------------------------
+
+    def _count_requests(self, count: int, hits: int, misses: int) -> None:
+        """Count the requests of one pass. Its inline reads cost too little to be recorded one at a time."""
+        self.request_count += count
+        context = self.context
+        context.counters.requests += count
+        if hits or misses:
+            context.operations[4].record(self.received_s, hits + misses)  # 4 is getData.
+            if misses:
+                context.operations[4].count_error("NO_NODE", False, misses)
 
     def _record(self, op: int, code: int) -> None:
         """Record a request that was answered as soon as it was parsed."""

@@ -12,8 +12,7 @@ from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.server.child_lists import ChildListCache
-from quorate.services.zookeeper.server.request_metrics import MetricsByOp
-from quorate.services.zookeeper.server.stats import ServerStats
+from quorate.services.zookeeper.server.stats import MetricsByOp, ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 
