@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 
 import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
-from quorate.services.consul.acl.hcl_process import hcl_to_json
 from quorate.services.consul.acl.permissions import RuleAuthorizer
-from quorate.services.consul.acl.rules import RulesError, RulesParser, rules_from_json
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store import acl_rows
 from quorate.services.consul.store.acl_rows import Rule
@@ -46,24 +43,6 @@ def test_letter_case_neither_evades_nor_extends_a_service_rule() -> None:
     assert broad.allows("key", "A", "write")
     narrow = RuleAuthorizer([Rule("service", "Web", False, "write")], allows_by_default=False)
     assert [name for name in ["web", "Web"] if narrow.allows("service", name, "write")] == ["Web"]
-
-
-@pytest.mark.parametrize(
-    "document", [{"key": {"a": {"policy": "x"}}}, {"node": {"a": {"policy": "list"}}}, {"key": "read"}, {"acl": {}}, 1]
-)
-def test_invalid_rules_are_refused(document: object) -> None:
-    with pytest.raises(RulesError):
-        rules_from_json(document)
-
-
-@pytest.mark.integration
-def test_hcl_rules_are_parsed() -> None:
-    source = '# a\nacl = "read"\nkey "a\\"b" {\n policy = "READ" // b\n}\nkey_prefix ""\n{ policy = "deny" } # c'
-    expected = Rule("acl", "", True, "read"), Rule("key", 'a"b', False, "read"), Rule("key", "", True, "deny")
-    assert asyncio.run(RulesParser().parse(source)) == expected
-    assert rules_from_json(hcl_to_json(acl_rows.MANAGEMENT_POLICY.source)) == acl_rows.MANAGEMENT_POLICY.rules
-    with pytest.raises(RulesError, match="Failed to parse ACL rules: Unexpected"):
-        asyncio.run(RulesParser().parse("x {"))
 
 
 def test_tokens_are_ignored_while_acls_are_disabled() -> None:

@@ -24,10 +24,11 @@ def register(cluster: Cluster, **fields: Any) -> int:
 def test_checks_cannot_multiply_large_tags() -> None:
     cluster = Cluster(node_count=1)
     cluster.sleep(1)
-    large = {"Service": "s", "Name": "s", "Tags": ["x" * 100_000]}
-    checks = [{"CheckID": str(number), "ServiceID": "s", "TTL": "1m"} for number in range(100)]
+    large = {"Service": "s", "Tags": ["x" * 100_000]}
+    checks = [{"CheckID": str(number), "ServiceID": "s"} for number in range(100)]
+    managed = {"Name": "s", "Tags": large["Tags"], "Checks": [check | {"TTL": "1m"} for check in checks]}
     assert register(cluster, Service=large, Checks=checks) == 413
-    assert cluster.put("/v1/agent/service/register", large | {"Checks": checks}).status == 413
+    assert cluster.put("/v1/agent/service/register", managed).status == 413
     assert register(cluster, Service=large, Checks=checks[:5]) == 200
     assert register(cluster, Checks=checks) == 413
     assert register(cluster, Service={"Service": "s"}, Checks=checks) == 200

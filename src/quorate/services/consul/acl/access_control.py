@@ -15,7 +15,6 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Final
 
 from quorate.services.consul.acl.permissions import RuleAuthorizer, rules_of
-from quorate.services.consul.acl.rules import RulesParser
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import ConsulError
@@ -41,7 +40,6 @@ class AccessControl(Component):
         self._own_mode = Mode[settings.acl_default_policy.upper()] if settings.acl_enabled else Mode.DISABLED
         self.mode = self._own_mode
         """The mode that this node enforces."""
-        self.parser: Final = RulesParser()
         self._modes: dict[int, Mode] = {}
         self._authorizers: dict[Hashable, Authorizer] = {}
         """Tokens with the same links share an authorizer."""

@@ -9,16 +9,25 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.acl.access_control import NOT_FOUND, AccessControl, management_token
-from quorate.services.consul.acl.rules import RulesError
+from quorate.services.consul.acl.rules import RulesError, parse_rules
 from quorate.services.consul.api import acl_json
-from quorate.services.consul.api.acl_json import Body, describe_policy, describe_role, describe_token
+from quorate.services.consul.api.acl_json import (
+    BootstrapBody,
+    PolicyBody,
+    RoleBody,
+    TokenBody,
+    describe_policy,
+    describe_role,
+    describe_token,
+)
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.body import decode_body
 from quorate.services.consul.api.request import NOT_FOUND as EMPTY_NOT_FOUND
@@ -29,6 +38,8 @@ from quorate.services.consul.store import acl_rows as rows
 from quorate.services.consul.store.acl_rows import POLICIES, ROLES, TOKENS, VERSIONS, Policy, Role, Token
 from quorate.services.consul.store.state import State
 from quorate.services.consul.uuids import UUID
+
+T = TypeVar("T")
 
 _ITEM_WORK: Final = 40
 """The work of describing one item of a list, in the units of `Steps`."""
@@ -47,9 +58,9 @@ def _id_in_path(request: Request, kind: str) -> str:
     return target.lower()
 
 
-def _authorized_body(request: Request, kind: str) -> Body:
+def _authorized_body(request: Request, body_type: type[T], kind: str) -> T:
     request.authorizer.require("acl", "", "write")
-    return decode_body(request.http.body, Body, f"Bad request: {kind} decoding failed: ")
+    return decode_body(request.http.body, body_type, f"Bad request: {kind} decoding failed: ")
 
 
 def _found(source: State | View, kind: bytes, value: Any) -> Found:
@@ -96,7 +107,7 @@ def _list(request: Request, kind: bytes, describe: Callable[[View, str], Any]) -
 
 async def bootstrap(request: Request) -> Response:
     backend = request.backend
-    chosen = request.decode(Body).bootstrap_secret if request.http.body.strip() else ""
+    chosen = request.decode(BootstrapBody).bootstrap_secret if request.http.body.strip() else ""
     secret = acl_json.check_new_id("SecretID", chosen) if chosen else backend.new_uuid()
     token = management_token(backend, secret, "Bootstrap Token (Global Management)")
     token = await request.submit(acl.Bootstrap(token))
@@ -148,9 +159,11 @@ def list_tokens(request: Request) -> HandlerResult:
 
 
 async def put_token(request: Request) -> Response:
-    body, store = _authorized_body(request, "Token"), request.backend.store
+    body, store = _authorized_body(request, TokenBody, "Token"), request.backend.store
     if body.rules:
         raise ConsulError(500, "Rules cannot be specified for this token")
+    if body.auth_method:
+        raise ConsulError(500, "AuthMethod field is disallowed outside of Login")
     if not request.tail:
         command = acl.PutToken(_new_token(request, body))
     elif request.tail.endswith("/clone"):
@@ -162,7 +175,7 @@ async def put_token(request: Request) -> Response:
     return request.respond(describe_token(store, token))
 
 
-def _new_token(request: Request, body: Body) -> Token:
+def _new_token(request: Request, body: TokenBody) -> Token:
     backend, now_ms = request.backend, request.backend.group.wall_ms()
     if expires_ms := acl_json.parse_expiration_ms(body, now_ms):
         acl_json.check_lifetime(expires_ms - now_ms)
@@ -173,11 +186,11 @@ def _new_token(request: Request, body: Body) -> Token:
         is_local=body.local,
         expires_ms=expires_ms,
         created_ms=now_ms,
-        **acl_json.parse_links(backend.store, body, "token"),
+        **acl_json.parse_links(backend.store, body),
     )
 
 
-def _cloned_token(request: Request, body: Body) -> Token:
+def _cloned_token(request: Request, body: TokenBody) -> Token:
     backend = request.backend
     if (original := _live_token(request, backend.store, _id_in_path(request, "token"))) is None:
         raise ConsulError(403, NOT_FOUND)
@@ -190,7 +203,7 @@ def _cloned_token(request: Request, body: Body) -> Token:
     )
 
 
-def _updated_token(request: Request, body: Body) -> Token:
+def _updated_token(request: Request, body: TokenBody) -> Token:
     token_id, store = _id_in_path(request, "token"), request.backend.store
     if body.accessor_id.lower() not in ("", token_id):
         raise ConsulError(400, "Bad request: Token Accessor ID in URL and payload do not match")
@@ -202,7 +215,7 @@ def _updated_token(request: Request, body: Body) -> Token:
         raise ConsulError(500, f"cannot toggle local mode of {token_id}")
     if acl_json.parse_expiration_ms(body, request.backend.group.wall_ms()) not in (0, old.expires_ms):
         raise ConsulError(500, f"Cannot change expiration time of {token_id}")
-    return replace(old, description=body.description, **acl_json.parse_links(store, body, "token"))
+    return replace(old, description=body.description, **acl_json.parse_links(store, body))
 
 
 def delete_token(request: Request) -> HandlerResult:
@@ -217,7 +230,7 @@ def delete_token(request: Request) -> HandlerResult:
 # --- Policies and roles ------------------------------------------------------------------------
 
 
-def _id_to_write(request: Request, body: Body, kind: str) -> str:
+def _id_to_write(request: Request, body: PolicyBody | RoleBody, kind: str) -> str:
     """Return the ID in the path of an update, or a new one."""
     if body.id.lower() not in ("", request.tail.lower()):
         if kind == "Policy" and not request.tail:
@@ -254,13 +267,13 @@ def list_policies(request: Request) -> HandlerResult:
 
 
 async def put_policy(request: Request) -> Response:
-    body = _authorized_body(request, "Policy")
+    body = _authorized_body(request, PolicyBody, "Policy")
     policy_id, name = _id_to_write(request, body, "Policy"), acl_json.check_name("Policy", body.name)
     if policy_id == rows.MANAGEMENT_POLICY_ID and (body.datacenters or body.rules != rows.MANAGEMENT_POLICY.source):
         field = "Datacenters" if body.datacenters else "Rules"
         raise ConsulError(500, f"Changing the {field} for the builtin global-management policy is not permitted")
     try:
-        rules = await request.backend.component(AccessControl).parser.parse(body.rules)
+        rules = await request.backend.config.scheduler.run(parse_rules(body.rules), Priority.BULK)
     except RulesError as error:
         raise ConsulError(500, str(error)) from None
     # The token may have been revoked while the rules were parsed.
@@ -298,10 +311,10 @@ def list_roles(request: Request) -> HandlerResult:
 
 
 async def put_role(request: Request) -> Response:
-    body, store = _authorized_body(request, "Role"), request.backend.store
+    body, store = _authorized_body(request, RoleBody, "Role"), request.backend.store
     role_id, name = _id_to_write(request, body, "Role"), acl_json.check_name("Role", body.name)
     request.audit_details = {"id": role_id, "name": name}
-    role = Role(role_id, name, body.description, **acl_json.parse_links(store, body, "role"))
+    role = Role(role_id, name, body.description, **acl_json.parse_links(store, body))
     return request.respond(describe_role(store, await request.submit(acl.PutRole(role, bool(request.tail)))))
 
 

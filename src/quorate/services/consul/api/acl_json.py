@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
+from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, format_duration, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import acl_rows
@@ -25,43 +25,82 @@ MAX_TTL_NS: Final = 24 * 3600 * SECOND_NS
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}")
 _IDENTITY_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
 _NAME_RULE: Final = "Only alphanumeric characters, '-' and '_' are allowed"
+_VERSION_FIELDS: Final = ("Hash", "CreateIndex", "ModifyIndex")
 
 
-class Link(msgspec.Struct):
+class Link(Body):
     """A reference to a policy or role in a request."""
 
     id: str = ""
     name: str = ""
 
 
-class IdentityBody(msgspec.Struct):
-    """A service identity or a node identity in a request."""
+class ServiceIdentityBody(Body):
+    """A service identity in a request."""
 
     service_name: str = ""
     datacenters: tuple[str, ...] = ()
+
+
+class NodeIdentityBody(Body):
+    """A node identity in a request."""
+
     node_name: str = ""
     datacenter: str = ""
 
 
-class Body(msgspec.Struct):
-    """The fields of the requests that write a token, a policy or a role."""
+class BootstrapBody(Body):
+    """The body of /v1/acl/bootstrap."""
+
+    bootstrap_secret: str = ""
+
+
+class PolicyBody(Body):
+    """The body of a request that writes a policy."""
+
+    ignored_fields = _VERSION_FIELDS
+    unsupported_fields = TENANCY_FIELDS
 
     id: str = ""
     name: str = ""
     description: str = ""
     rules: str = ""
     datacenters: tuple[str, ...] = ()
+
+
+class _HolderBody(Body):
+    """The fields that tokens and roles share."""
+
+    description: str = ""
     policies: tuple[Link, ...] = ()
-    roles: tuple[Link, ...] = ()
-    service_identities: tuple[IdentityBody, ...] = ()
-    node_identities: tuple[IdentityBody, ...] = ()
-    templated_policies: tuple[Any, ...] = ()
+    service_identities: tuple[ServiceIdentityBody, ...] = ()
+    node_identities: tuple[NodeIdentityBody, ...] = ()
+
+
+class RoleBody(_HolderBody):
+    """The body of a request that writes a role."""
+
+    ignored_fields = _VERSION_FIELDS
+    unsupported_fields = (*TENANCY_FIELDS, "TemplatedPolicies")
+
+    id: str = ""
+    name: str = ""
+
+
+class TokenBody(_HolderBody):
+    """The body of a request that writes a token."""
+
+    ignored_fields = (*_VERSION_FIELDS, "CreateTime")
+    unsupported_fields = (*TENANCY_FIELDS, "TemplatedPolicies", "AuthMethodNamespace")
+
     accessor_id: str = ""
     secret_id: str = ""
-    bootstrap_secret: str = ""
+    roles: tuple[Link, ...] = ()
     local: bool = False
     expiration_ttl: str | int = 0
     expiration_time: datetime | None = None
+    rules: str = ""
+    auth_method: str = ""
 
 
 def check_name(kind: str, name: str) -> str:
@@ -81,19 +120,18 @@ def check_new_id(field: str, value: str) -> str:
     return value
 
 
-def parse_links(rows: RowReader, body: Body, kind: str) -> dict[str, Any]:
+def parse_links(rows: RowReader, body: TokenBody | RoleBody) -> dict[str, Any]:
     """Return the fields of a token or role that grant permissions."""
-    if body.templated_policies:
-        raise ConsulError(400, "Bad request: Quorate does not support templated policies")
-    if sum(map(len, (body.policies, body.roles, body.service_identities, body.node_identities))) > MAX_LINKS:
+    kind, roles, is_local = ("token", body.roles, body.local) if isinstance(body, TokenBody) else ("role", (), False)
+    if sum(map(len, (body.policies, roles, body.service_identities, body.node_identities))) > MAX_LINKS:
         raise ConsulError(400, f"Bad request: a {kind} can have at most {MAX_LINKS} policies, roles and identities")
     fields = {
         "policies": _link_ids(rows, "policy", body.policies, acl_rows.get_policy, acl_rows.policy_by_name),
-        "services": tuple(dict.fromkeys(_service_identity(each, kind, body.local) for each in body.service_identities)),
+        "services": tuple(dict.fromkeys(_service_identity(each, kind, is_local) for each in body.service_identities)),
         "nodes": tuple(dict.fromkeys(_node_identity(each, kind) for each in body.node_identities)),
     }
     if kind == "token":
-        fields["roles"] = _link_ids(rows, "role", body.roles, acl_rows.get_role, acl_rows.role_by_name)
+        fields["roles"] = _link_ids(rows, "role", roles, acl_rows.get_role, acl_rows.role_by_name)
     return fields
 
 
@@ -113,7 +151,7 @@ def _link_ids(
     return tuple(dict.fromkeys(ids))
 
 
-def _service_identity(body: IdentityBody, kind: str, is_local: bool) -> Identity:
+def _service_identity(body: ServiceIdentityBody, kind: str, is_local: bool) -> Identity:
     name = body.service_name
     if not name:
         raise ConsulError(500, f"Service identity is missing the service name field on this {kind}")
@@ -124,7 +162,7 @@ def _service_identity(body: IdentityBody, kind: str, is_local: bool) -> Identity
     return Identity(name, body.datacenters)
 
 
-def _node_identity(body: IdentityBody, kind: str) -> Identity:
+def _node_identity(body: NodeIdentityBody, kind: str) -> Identity:
     for field, value in (("node name", body.node_name), ("datacenter", body.datacenter)):
         if not value:
             raise ConsulError(500, f"Node identity is missing the {field} field on this {kind}")
@@ -133,7 +171,7 @@ def _node_identity(body: IdentityBody, kind: str) -> Identity:
     return Identity(body.node_name, (body.datacenter,))
 
 
-def parse_expiration_ms(body: Body, now_ms: int) -> int:
+def parse_expiration_ms(body: TokenBody, now_ms: int) -> int:
     """Return the Unix time at which a token should expire, or 0."""
     try:
         ttl = body.expiration_ttl

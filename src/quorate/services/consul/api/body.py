@@ -1,18 +1,22 @@
-"""Decodes JSON request bodies as leniently as Consul does.
+"""Decodes JSON request bodies by the rules of Consul, which are those of Go's JSON decoder.
 
-A body is described by a `msgspec.Struct` whose fields all have defaults. A JSON name matches a field regardless of
-case and underscores, so the field `lock_delay` accepts "LockDelay" and "lock_delay". Unknown names are ignored, and
-null selects the default. The keys of a `dict` field are left as they are, and a `bytes` field is Base64.
+A body is described by a `Body` whose fields all have defaults. A JSON name matches a field regardless of case, so the
+field `lock_delay` accepts "LockDelay" and "lockdelay". An unknown name is an error, and null selects the default. If
+a name repeats, objects are merged, and otherwise the last value wins. A `bytes` field is Base64.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
+from enum import Enum, auto
 from functools import cache
+from itertools import chain
 from types import UnionType
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, ClassVar, Final, TypeVar, get_args, get_origin
 
 import msgspec
+from msgspec.structs import FieldInfo
 
 from quorate.services.consul.errors import ConsulError
 
@@ -20,6 +24,39 @@ T = TypeVar("T")
 
 MAX_ITEMS: Final = 10_000
 """A body is decoded in one step, before its sender is authorized. A megabyte of empty objects would take seconds."""
+TENANCY_FIELDS: Final = ("Namespace", "Partition")
+"""The fields of Consul Enterprise that clients send in most bodies."""
+_SNAKE_CASE_NAMES: Final = (
+    "deregister_critical_service_after",
+    "disable_redirects",
+    "docker_container_id",
+    "enable_tag_override",
+    "grpc_use_tls",
+    "h2ping_use_tls",
+    "script_args",
+    "service_id",
+    "tagged_addresses",
+    "tcp_use_tls",
+    "tls_server_name",
+    "tls_skip_verify",
+)
+"""Consul's HTTP API also accepts these names of its configuration files, but no others."""
+
+
+class Body(msgspec.Struct):
+    """A JSON object in a request. Its fields and the class variables below list every name that it accepts."""
+
+    ignored_fields: ClassVar[tuple[str, ...]] = ()
+    """Fields that have no effect in Consul either, such as the indexes of a response that a client sends back."""
+    unsupported_fields: ClassVar[tuple[str, ...]] = ()
+    """Fields that have an effect only in Consul. They must be empty, which is how clients send unused fields."""
+    ignores_unknown_fields: ClassVar[bool] = False
+    """True for the few objects in which Consul accepts any name."""
+
+
+class _Use(Enum):
+    IGNORED = auto()
+    UNSUPPORTED = auto()
 
 
 def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request decode failed: ") -> T:
@@ -29,11 +66,11 @@ def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request de
     if len(body) > MAX_ITEMS and _has_too_many_items(body):
         raise ConsulError(400, f"{error_prefix}the body has more than {MAX_ITEMS} items")
     try:
-        document = msgspec.json.decode(body)
-        if document is None:
-            document = [] if get_origin(body_type) is list else {}
-        return msgspec.convert(_rename(document, body_type), body_type)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        # msgspec refuses all invalid JSON, but only the standard library can report repeated members.
+        if msgspec.json.decode(body) is None:
+            return body_type()
+        return msgspec.convert(_convert(json.loads(body.decode(), object_pairs_hook=tuple), body_type), body_type)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ConsulError(400, f"{error_prefix}{error}") from None
 
 
@@ -43,34 +80,62 @@ def _has_too_many_items(body: bytes) -> bool:
     return len(parts) > 4 * MAX_ITEMS or sum(map(b"".join(parts[::2]).count, b",[{")) > MAX_ITEMS
 
 
-def _rename(value: Any, value_type: Any) -> Any:
-    """Return `value` with the names that `value_type` declares."""
-    if not isinstance(value, dict | list):
+def _convert(value: Any, value_type: Any) -> Any:
+    """Return `value` with the names that `value_type` declares. In `value`, an object is a tuple of its members."""
+    if not isinstance(value, tuple | list):
         return value
     origin, arguments = get_origin(value_type), get_args(value_type)
-    if origin is UnionType:
-        for option in arguments:
-            if (renamed := _rename(value, option)) is not value:
-                return renamed
-    elif isinstance(value, list):
-        if origin in (list, tuple):
-            return [_rename(item, arguments[0]) for item in value]
-    elif origin is dict:
-        return {name: _rename(item, arguments[1]) for name, item in value.items()}
-    elif origin is None and isinstance(value_type, type) and issubclass(value_type, msgspec.Struct):
-        fields = _fields_of(value_type)
-        return {
-            field.encode_name: _rename(item, field.type)
-            for name, item in value.items()
-            if item is not None and (field := fields.get(_fold(name))) is not None
-        }
-    return value
+    if origin is UnionType:  # Only `X | None` can hold an object or an array.
+        return _convert(value, arguments[0])
+    if isinstance(value, list):
+        return [_convert(item, arguments[0]) for item in value] if origin in (list, tuple) else value
+    if origin is dict:
+        return {name: _convert(item, arguments[1]) for name, item in value}
+    if origin is None and isinstance(value_type, type) and issubclass(value_type, Body):
+        return _convert_members(value, value_type)
+    return dict(value)
+
+
+def _convert_members(members: tuple[tuple[str, Any], ...], body_type: Any) -> dict[str, Any]:
+    fields = _fields_of(body_type)
+    values: dict[str, list[Any]] = {}
+    for name, value in members:
+        folded = name.lower()
+        if folded in _SNAKE_CASE_NAMES or body_type.ignores_unknown_fields:
+            folded = folded.replace("_", "")
+        field = fields.get(folded)
+        if field is None and not body_type.ignores_unknown_fields:
+            raise ValueError(f'json: unknown field "{name[:100]}"')
+        if field is _Use.UNSUPPORTED and not _is_empty(value):
+            raise ValueError(f'Quorate does not support the field "{name}"; leave it out or empty')
+        if isinstance(field, FieldInfo) and value is not None:
+            values.setdefault(folded, []).append(value)
+    return {
+        field.name: _convert(given[0] if len(given) == 1 else _merge(folded, given), field.type)
+        for folded, given in values.items()
+        if isinstance(field := fields[folded], FieldInfo)
+    }
+
+
+def _merge(name: str, values: list[Any]) -> Any:
+    """Return the value of a field that is given more than once."""
+    if all(isinstance(value, tuple) for value in values):
+        return tuple(chain.from_iterable(values))
+    if any(isinstance(value, list) and value and isinstance(value[0], tuple) for value in values[:-1]):
+        # Go would drop the earlier checks or policies, or mix their fields with those of the later ones.
+        raise ValueError(f'the field "{name}" is given more than once; put all of its objects into one array')
+    return values[-1]
+
+
+def _is_empty(value: Any) -> bool:
+    return all(_is_empty(member) for _, member in value) if isinstance(value, tuple) else not value
 
 
 @cache
-def _fields_of(struct_type: Any) -> Mapping[str, msgspec.structs.FieldInfo]:
-    return {_fold(field.encode_name): field for field in msgspec.structs.fields(struct_type)}
-
-
-def _fold(name: str) -> str:
-    return name.replace("_", "").lower()
+def _fields_of(body_type: Any) -> Mapping[str, FieldInfo | _Use]:
+    """Return the fields of a body by their names in lower case and without underscores."""
+    return {
+        **{name.lower(): _Use.IGNORED for name in body_type.ignored_fields},
+        **{name.lower(): _Use.UNSUPPORTED for name in body_type.unsupported_fields},
+        **{field.name.replace("_", ""): field for field in msgspec.structs.fields(body_type)},
+    }

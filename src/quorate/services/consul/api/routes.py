@@ -49,6 +49,13 @@ _OUT_OF_SCOPE: Final = re.compile(
     r"|operator|partitions?|peerings?|query)(/|$)"
 )
 """Consul has further endpoints here. They get 501, because clients take a 404 for an empty result, even for a write."""
+_UNSUPPORTED_SCOPES: Final = (
+    ("ns", "namespaces"),
+    ("partition", "partitions"),
+    ("peer", "peering"),
+    ("sameness-group", "sameness groups"),
+)
+"""The query parameters that select other data than this cluster's, each with the name of its feature."""
 
 
 def _check_path(http: messages.Request) -> Response | None:
@@ -146,6 +153,8 @@ class Router:
         is_cross_site = http.headers.get("sec-fetch-site") in ("cross-site", "same-site")
         if is_cross_site or (http.method == "POST" and "origin" in http.headers):
             raise ConsulError(403, "requests from web pages are not allowed")
+        if http.headers.get("x-consul-namespace") or http.headers.get("x-consul-partition"):
+            raise ConsulError(400, "Bad request: Invalid header: Quorate does not support namespaces and partitions")
         if request.query:
             self._check_scope(request.query)
         if request.query.get("filter") and route_path not in SCHEMAS:
@@ -204,7 +213,7 @@ class Router:
         """Refuse a request for any data but that of this cluster."""
         if query.get("dc", "") not in ("", self._backend.settings.datacenter):
             raise ConsulError(500, "No path to datacenter")
-        for name, feature in (("ns", "namespaces"), ("partition", "partitions"), ("peer", "peering")):
+        for name, feature in _UNSUPPORTED_SCOPES:
             if query.get(name):
                 message = f'Bad request: Invalid query parameter: "{name}" - Quorate does not support {feature}'
                 raise ConsulError(400, message)

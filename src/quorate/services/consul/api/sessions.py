@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-import msgspec
-
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.api.blocking import Found, Scan, View
+from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
@@ -23,11 +22,17 @@ DEFAULT_LOCK_DELAY_NS: Final = 15 * SECOND_NS
 MAX_CHECKS: Final = 256
 
 
-class _ServiceCheck(msgspec.Struct):
+class _ServiceCheck(Body):
+    ignores_unknown_fields = True
+    unsupported_fields = TENANCY_FIELDS
+
     id: str = ""
 
 
-class _CreateBody(msgspec.Struct):
+class _CreateBody(Body):
+    ignores_unknown_fields = True
+    unsupported_fields = TENANCY_FIELDS
+
     name: str = ""
     node: str | None = None
     lock_delay: str | float | None = None

@@ -13,7 +13,7 @@ from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.api import Cost
 from quorate.services.consul.api.blocking import Found, Scan, run_if_small
-from quorate.services.consul.api.body import decode_body
+from quorate.services.consul.api.body import TENANCY_FIELDS, Body, decode_body
 from quorate.services.consul.api.kv import to_pair
 from quorate.services.consul.api.large_body import MIN_LARGE_BODY_BYTES
 from quorate.services.consul.api.request import MAX_UINT64, Request, Route
@@ -29,7 +29,9 @@ MAX_KEY_BYTES: Final = 16 << 10
 _PARSE_ERROR: Final = "Failed to parse body: "
 
 
-class _KeyOperation(msgspec.Struct):
+class _KeyOperation(Body):
+    unsupported_fields = TENANCY_FIELDS
+
     verb: str = ""
     key: str = ""
     value: bytes = b""
@@ -38,7 +40,7 @@ class _KeyOperation(msgspec.Struct):
     session: str = ""
 
 
-class _AnyOperation(msgspec.Struct):
+class _AnyOperation(Body):
     kv: _KeyOperation | None = None
     node: Any = None
     service: Any = None

@@ -25,6 +25,7 @@ from quorate.common.security.outbound_policy import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.api.blocking import Found, Scan
+from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.discovery.definitions import (
     STATUSES,
     AgentCheckBody,
@@ -65,12 +66,23 @@ _HEALTH_STATUS: Final = MappingProxyType({PASSING: 200, WARNING: 429, CRITICAL: 
 class AgentServiceBody(ServiceBody):
     """The body of /v1/agent/service/register."""
 
+    ignored_fields = ("Token",)  # Consul reads it only from configuration files.
+
     name: Name = ""
     check: AgentCheckBody | None = None
-    checks: tuple[AgentCheckBody | None, ...] = ()
+    checks: tuple[AgentCheckBody, ...] = ()
 
 
-class UpdateBody(msgspec.Struct):
+class CheckRegistrationBody(AgentCheckBody):
+    """The body of /v1/agent/check/register."""
+
+    ignored_fields = ("Token",)
+    unsupported_fields = TENANCY_FIELDS
+
+    id: Name = ""
+
+
+class UpdateBody(Body):
     """The body of /v1/agent/check/update."""
 
     status: str = ""
@@ -126,9 +138,9 @@ async def register_service(request: Request) -> Response:
     if error := find_meta_error(body.meta):
         raise ConsulError(400, f"Invalid Service Meta: {error}")
     limit_checks(body.checks)
-    bodies = [check for check in (body.check, *body.checks) if check not in (None, AgentCheckBody())]
+    bodies = body.checks if body.check is None or body.check == AgentCheckBody() else (body.check, *body.checks)
     checks = []
-    for number, check in enumerate(filter(None, bodies), 1):
+    for number, check in enumerate(bodies, 1):
         default_id = f"service:{service.id}:{number}" if len(bodies) > 1 else f"service:{service.id}"
         checks.append(check.to_check(node, check.check_id or default_id, f"Service '{body.name}' check", service.id))
         if check.status and check.status not in STATUSES:
@@ -175,7 +187,7 @@ def _require_allowed_targets(request: Request, checks: list[Check]) -> None:
 
 
 async def register_check(request: Request) -> Response:
-    body = request.decode(AgentCheckBody)
+    body = request.decode(CheckRegistrationBody)
     if not body.name:
         raise ConsulError(400, "Missing check name")
     if body.status and body.status not in STATUSES:

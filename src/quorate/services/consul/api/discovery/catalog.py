@@ -9,6 +9,7 @@ import msgspec
 
 from quorate.common.runtime.steps import TURN_WORK, Steps, sort_keys
 from quorate.net.http1.messages import HandlerResult, Response
+from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.discovery.definitions import (
     CatalogCheckBody,
     Name,
@@ -34,11 +35,16 @@ _TAG_BYTES: Final = 100
 class CatalogServiceBody(ServiceBody):
     """The instance in a `RegisterBody`."""
 
+    ignored_fields = ("Datacenter", "ContentHash", "CreateIndex", "ModifyIndex")
+
     service: Name = ""
 
 
-class RegisterBody(msgspec.Struct):
+class RegisterBody(Body):
     """The body of /v1/catalog/register."""
+
+    ignored_fields = ("Token",)  # Consul replaces it with the token of the request.
+    unsupported_fields = (*TENANCY_FIELDS, "Locality", "PeerName")
 
     datacenter: str = ""
     id: str = ""
@@ -52,8 +58,11 @@ class RegisterBody(msgspec.Struct):
     skip_node_update: bool = False
 
 
-class DeregisterBody(msgspec.Struct):
+class DeregisterBody(Body):
     """The body of /v1/catalog/deregister."""
+
+    ignored_fields = ("Token", "Address")
+    unsupported_fields = (*TENANCY_FIELDS, "PeerName")
 
     datacenter: str = ""
     node: Name = ""

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
+from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.durations import parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store.catalog_rows import (
@@ -36,7 +37,7 @@ Duration: TypeAlias = str | Int
 """A duration in Go's notation, or in nanoseconds."""
 
 
-class ProbeBody(msgspec.Struct):
+class ProbeBody(Body):
     """The JSON form of a `CheckDefinition`. It is a separate type so that API changes cannot alter stored rows."""
 
     ttl: Duration = 0
@@ -78,9 +79,10 @@ class ProbeBody(msgspec.Struct):
 
 
 class AgentCheckBody(ProbeBody):
-    """A check for an agent to run, alone or as a part of a service."""
+    """A check for an agent to run, as a part of a service. There, Consul accepts and ignores `ServiceID`."""
 
-    id: Name = ""
+    unsupported_fields = ("ProxyHTTP", "ProxyGRPC")
+
     check_id: Name = ""
     name: Name = ""
     service_id: Name = ""
@@ -98,6 +100,10 @@ class AgentCheckBody(ProbeBody):
     alias_node: str = ""
     alias_service: str = ""
     tcp_use_tls: bool = False
+    # These modify only those kinds.
+    shell: str = ""
+    grpc_use_tls: bool = False
+    h2ping_use_tls: bool = False
 
     def to_check(self, node: str, check_id: str, default_name: str, service_id: str) -> Check:
         unsupported = {
@@ -125,6 +131,8 @@ class AgentCheckBody(ProbeBody):
             raise ConsulError(400, f"Invalid check: {message}")
         if not is_probe and not definition.ttl_ns:
             raise ConsulError(400, "Invalid check: TTL must be > 0 for TTL checks")
+        if self.output_max_size < 0:
+            raise ConsulError(400, "Invalid check: MaxOutputMaxSize must be positive")
         if self.http:
             definition = msgspec.structs.replace(definition, tcp="")
         return Check(
@@ -139,8 +147,21 @@ class AgentCheckBody(ProbeBody):
         )
 
 
-class CatalogCheckBody(msgspec.Struct):
+class CatalogProbeBody(ProbeBody):
+    """The definition of a check that the catalog stores, so that an external monitor can run it."""
+
+    ignores_unknown_fields = True
+    unsupported_fields = (
+        *("ScriptArgs", "Args", "DockerContainerID", "GRPC", "H2PING", "UDP", "OSService"),
+        *("AliasNode", "AliasService", "TCPUseTLS", "SessionName"),
+    )
+
+
+class CatalogCheckBody(Body):
     """A check that the catalog stores but never runs."""
+
+    ignored_fields = ("ServiceName", "ServiceTags", "Interval", "Timeout", "CreateIndex", "ModifyIndex")
+    unsupported_fields = (*TENANCY_FIELDS, "PeerName", "ExposedPort")
 
     node: Name = ""
     check_id: Name = ""
@@ -150,7 +171,7 @@ class CatalogCheckBody(msgspec.Struct):
     output: str = ""
     service_id: Name = ""
     type: str = ""
-    definition: ProbeBody = msgspec.field(default_factory=ProbeBody)
+    definition: CatalogProbeBody = msgspec.field(default_factory=CatalogProbeBody)
 
     def to_check(self, node: str) -> Check:
         if self.node and fold_case(self.node) != fold_case(node):
@@ -172,7 +193,7 @@ class CatalogCheckBody(msgspec.Struct):
         )
 
 
-class Weights(msgspec.Struct):
+class Weights(Body):
     """The weights of an instance in SRV records, by its status."""
 
     passing: Int = 0
@@ -186,22 +207,26 @@ class Weights(msgspec.Struct):
         return f"DNS Weight must be between 0 and {MAX_WEIGHT}" if max(self.passing, self.warning) > MAX_WEIGHT else ""
 
 
-class TaggedAddress(msgspec.Struct):
+class TaggedAddress(Body):
     """An additional address of an instance."""
 
     address: str = ""
     port: Int = 0
 
 
-class ConnectBody(msgspec.Struct):
+class ConnectBody(Body):
     """The service mesh settings of an instance, which are decoded only to refuse them."""
+
+    ignores_unknown_fields = True
 
     native: bool = False
     sidecar_service: dict[str, Any] | None = None
 
 
-class ServiceBody(msgspec.Struct):
+class ServiceBody(Body):
     """The fields of a service instance that the agent and catalog endpoints share."""
+
+    unsupported_fields = (*TENANCY_FIELDS, "Proxy", "SocketPath", "Ports", "Locality", "PeerName")
 
     id: Name = ""
     kind: str = ""
@@ -209,7 +234,7 @@ class ServiceBody(msgspec.Struct):
     address: str = ""
     port: Int = 0
     meta: dict[str, str] | None = None
-    tagged_addresses: dict[str, TaggedAddress] = {}
+    tagged_addresses: dict[str, TaggedAddress] = msgspec.field(default_factory=dict)
     weights: Weights | None = None
     enable_tag_override: bool = False
     connect: ConnectBody | None = None
