@@ -20,8 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
-from typing import Annotated, Any, Final, TypeVar
-from urllib.parse import parse_qsl
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -36,6 +35,7 @@ from quorate.net.http1.messages import (
     json_response,
     text_response,
 )
+from quorate.net.http1.strict_input import NoFields, parse_body, read_json_object, read_query
 from quorate.node.admin.status_stream import MAX_SUBSCRIBERS, StatusStream
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.audit_log import AuditLog
@@ -65,7 +65,6 @@ from quorate.services.common.browse import (
 from quorate.services.web import load_page
 
 Body = dict[str, Any] | None
-_Request = TypeVar("_Request")
 
 CACHE_TTL_MS: Final = 1_000
 """A view is computed at most once in this time, however many browsers request it."""
@@ -75,6 +74,7 @@ MAX_CONCURRENT_VIEWS: Final = 4
 """The maximum number of views that are computed concurrently. Each takes about a millisecond per event loop
 iteration.
 """
+_VIEW_PARAMETERS: Final = ("service", "view", "path", "after", "search")
 
 
 class _LoginRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -145,6 +145,7 @@ class Console:
             return None
         if (rejection := self._authorizer.check_origin(request)) is not None:
             return rejection
+        read_query(request)
         return self._log_in(request) if path == "/-/login" else _log_out(request)
 
     def handle_authenticated(self, request: Request, caller: Caller) -> HandlerResult | None:
@@ -153,6 +154,12 @@ class Console:
             return None
         if (rejection := self._authorizer.check_origin(request)) is not None:
             return rejection
+        if request.path == "/-/data":
+            query = read_query(request, _VIEW_PARAMETERS)
+            if (view := query.get("view")) != "entries":
+                read_query(request, ("service", "view", "path") if view == "item" else ("service", "view"))
+            return self._get_view(query, caller.permission >= Permission.WRITE)
+        read_query(request)
         if request.path == "/-/link":
             return json_response(
                 {
@@ -161,8 +168,6 @@ class Console:
                     )
                 }
             )
-        if request.path == "/-/data":
-            return self._get_view(dict(parse_qsl(request.query)), caller.permission >= Permission.WRITE)
         if self._status_stream.subscriber_count >= MAX_SUBSCRIBERS:
             return text_response("too many console pages are open\n", HTTPStatus.SERVICE_UNAVAILABLE)
         # The browser opens the stream with its read-only key, so look up the user's full permission.
@@ -178,7 +183,7 @@ class Console:
     # --- login -------------------------------------------------------------------------------
 
     def _log_in(self, request: Request) -> Response:
-        credentials = _decode_json(request.body, _LoginRequest)
+        credentials = parse_body(read_json_object(request), _LoginRequest)
         login = self._authorizer.browser_sessions.log_in(credentials.link, credentials.token)
         if login is None:
             if self._audit is not None:
@@ -196,7 +201,7 @@ class Console:
 
         A page requests a view again only after the next write, so it would show an outdated response indefinitely.
         """
-        params = tuple(query.get(name, "") for name in ("service", "view", "path", "after", "search"))
+        params = tuple(query.get(name, "") for name in _VIEW_PARAMETERS)
         # A service that is disabled and enabled again has a new group, whose log index starts again from zero.
         key = (*params, str(include_values), str(self._group_id(params[0])))
         min_index = self._applied_index(params[0])
@@ -260,12 +265,12 @@ class Console:
 
     async def put(self, body: Body) -> Response:
         """Handle `POST /put`: create a key, or edit one that has not changed since. Requires an operator."""
-        request = _parse_body(body, _PutRequest)
+        request = parse_body(body, _PutRequest)
         return await self._change(_put(self._browser(request.service), request))
 
     async def delete(self, body: Body) -> Response:
         """Handle `POST /delete`: delete one item of a service. Requires an operator."""
-        request = _parse_body(body, _DeleteRequest)
+        request = parse_body(body, _DeleteRequest)
         return await self._change(self._browser(request.service).delete(as_bytes(request.path)))
 
     async def unlock(self, body: Body) -> Response:
@@ -273,7 +278,7 @@ class Console:
 
         Requires an operator.
         """
-        request = _parse_body(body, _UnlockRequest)
+        request = parse_body(body, _UnlockRequest)
         return await self._change(self._browser(request.service).unlock(as_bytes(request.path), request.token))
 
     async def _change(self, change: Awaitable[str | None]) -> Response:
@@ -310,21 +315,8 @@ async def _put(browser: DataBrowser, request: _PutRequest) -> str | None:
     return await browser.update(path, value, int(request.revision))
 
 
-def _parse_body(body: Body, request_type: type[_Request]) -> _Request:
-    try:
-        return msgspec.convert(body or {}, request_type)
-    except msgspec.ValidationError as error:
-        raise BadRequestError(str(error)) from error
-
-
-def _decode_json(body: bytes, request_type: type[_LoginRequest]) -> _LoginRequest:
-    try:
-        return msgspec.json.decode(body, type=request_type)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BadRequestError(str(error)) from error
-
-
 def _log_out(request: Request) -> Response:
+    parse_body(read_json_object(request), NoFields)
     return replace(json_response({}), headers=(_set_cookie_header(request, "", 0),))
 
 

@@ -21,15 +21,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, closing
+from functools import partial
 from http import HTTPStatus
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from quorate._version import __version__
 from quorate.net.http1.messages import BadRequestError, Response, StreamingResponse, json_response
+from quorate.net.http1.strict_input import NoFields, parse_body
 from quorate.net.peer.handshake import LocalIdentity, cluster_protocol
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
@@ -78,13 +80,6 @@ class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
     """If another node is the leader, forward the request to it. The outcome then appears only in the status."""
 
 
-class _EmptyRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """An admin request body with no fields, so that options such as `dry_run` are rejected instead of ignored."""
-
-
-_Request = TypeVar("_Request")
-
-
 class MembershipUnavailableError(Exception):
     """This node cannot make any membership change, because it is not a member or the membership is fixed."""
 
@@ -121,9 +116,9 @@ class AdminOperations:
             ("POST", "/members"): self._handle_members,
             ("POST", "/transfer"): self._handle_transfer,
             ("GET", "/backup"): self.backup,
-            ("POST", "/snapshot"): lambda _: json_response(self._node.start_snapshots()),
+            ("POST", "/snapshot"): partial(_run_without_fields, self._node.start_snapshots),
             ("POST", "/outbound/enable"): self._handle_enable_outbound,
-            ("POST", "/reset-max-stall"): lambda _: json_response(self._node.reset_max_stall()),
+            ("POST", "/reset-max-stall"): partial(_run_without_fields, self._node.reset_max_stall),
         }
 
     # --- membership --------------------------------------------------------------------------
@@ -297,7 +292,7 @@ class AdminOperations:
     # --- outbound requests -------------------------------------------------------------------
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
-        parse_body(body, _EmptyRequest)
+        parse_body(body, NoFields)
         servers: list[object] = [group.frontend for group in self._node.groups() if group.shard is None]
         servers += [hosted.router for hosted in self._node.routers()]
         senders = [server for server in servers if isinstance(server, OutboundResumer)]
@@ -455,14 +450,16 @@ async def wait_until_caught_up(group: ReplicatedGroup) -> bool:
         return False
 
 
-def parse_body(body: Body, request_type: type[_Request]) -> _Request:
-    try:
-        return msgspec.convert(body or {}, request_type)
-    except msgspec.ValidationError as error:
-        raise BadRequestError(str(error)) from error
+def _run_without_fields(action: Callable[[], dict[str, Any]], body: Body) -> Response:
+    parse_body(body, NoFields)
+    return json_response(action())
 
 
 def _to_command(request: _MembershipChangeRequest) -> Add | Promote | Remove:
+    if request.change in ("promote", "remove") and request.address:
+        raise BadRequestError(f'{request.change} takes no "address"; only add and replace do')
+    if request.change in ("add", "promote", "remove") and request.new_node != NO_NODE:
+        raise BadRequestError(f'{request.change} takes no "new_node"; only replace does')
     if request.change in ("add", "replace") and not request.address:
         raise BadRequestError(f'{request.change} requires "address": "host:port", the peer address of the new node')
     match request.change:

@@ -19,8 +19,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
+from types import MappingProxyType
 from typing import Any, Final, TypeAlias
-from urllib.parse import parse_qsl
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +38,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.http1.strict_input import read_json_object, read_query
 from quorate.net.wire.admin import MemberList, NodeStatus
 from quorate.node.admin import health
 from quorate.node.admin.console import Console
@@ -65,6 +66,10 @@ OPERATOR_ONLY_PATHS: Final = (
     "/tasks",
 )
 """Read-only paths that still require an operator, because they expose stored values."""
+QUERY_PARAMETERS: Final[Mapping[Route, tuple[str, ...]]] = MappingProxyType(
+    {("GET", "/tasks"): ("state", "after", "limit")}
+)
+"""The parameters of the routes that take any. Other parameters are rejected before a handler runs."""
 UNAUTHORIZED_RESPONSE: Final = replace(
     json_response(
         {
@@ -149,11 +154,18 @@ class AdminRouter:
 
     def handle(self, request: Request) -> HandlerResult:
         """Authorize and dispatch a request. A handler that raises `BadRequestError` produces an error response."""
+        try:
+            return self._dispatch(request)
+        except BadRequestError as error:
+            return bad_request(error)
+
+    def _dispatch(self, request: Request) -> HandlerResult:
         if self._console is not None and (public_response := self._console.handle_public(request)) is not None:
             return public_response
         caller = self._authorizer.authenticate(request)
         method, path = "GET" if request.method == "HEAD" else request.method, request.path
         if method == "GET" and path in PROBE_PATHS and not caller.permission:
+            read_query(request)
             return self._anonymous_probe(path)
         needs_operator = method != "GET" or path in OPERATOR_ONLY_PATHS
         if (rejection := self._authorize(request, caller, needs_operator)) is not None:
@@ -171,11 +183,9 @@ class AdminRouter:
         handler = self._routes.get((method, path))
         if handler is None:
             return self._no_route_response(path)
-        try:
-            body = _read_body(request.body) if method == "POST" else dict(parse_qsl(request.query)) or None
-            reply = handler(body)
-        except BadRequestError as error:
-            return bad_request(error)
+        query = read_query(request, QUERY_PARAMETERS.get((method, path), ()))
+        body = read_json_object(request) if method == "POST" else query or None
+        reply = handler(body)
         if self._audit is None or not needs_operator:
             return reply
         return self._audit_request(self._audit, request, caller, body, reply)
@@ -236,18 +246,6 @@ def _audit_outcome(reply: AnyResponse) -> str:
         return "ok"
     result = msgspec.json.decode(reply.body, type=_OperationResult)
     return result.problem or (None if result.done else result.danger) or "ok"
-
-
-def _read_body(body: bytes) -> Body:
-    if not body.strip():
-        return None
-    try:
-        content = msgspec.json.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequestError(f"the body is not JSON: {error}") from error
-    if not isinstance(content, dict):
-        raise BadRequestError("the body is JSON but not an object: it must look like {...}")
-    return content
 
 
 class AdminListener(HttpServer):

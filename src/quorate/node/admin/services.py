@@ -20,10 +20,11 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
+from quorate.net.http1.strict_input import parse_body
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.wire.admin import ChangeResponse, ServiceList, ServiceMemberStatus, ServiceStatus
 from quorate.node.admin.api import AdministeredNode
-from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, parse_body, wait_until_caught_up
+from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, wait_until_caught_up
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP

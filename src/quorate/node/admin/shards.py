@@ -21,9 +21,9 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.net.http1.messages import Response, json_response
+from quorate.net.http1.strict_input import parse_body
 from quorate.net.wire.admin import ChangeResponse, ShardNodeStatus, ShardStatus
 from quorate.node.admin.api import AdministeredNode
-from quorate.node.admin.operations import parse_body
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement

@@ -17,9 +17,9 @@ from typing import Final, Literal, Protocol, runtime_checkable
 import msgspec
 
 from quorate.net.http1.messages import Response, json_response
+from quorate.net.http1.strict_input import parse_body
 from quorate.net.wire.admin import ChangeResponse
 from quorate.node.admin.api import AdministeredNode
-from quorate.node.admin.operations import parse_body
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.task_info import TaskPage

@@ -236,6 +236,9 @@ class _SchemaRegistry:
             pydantic_schemas.update(described)
             schemas, self.components = generate(self._types)
             self.components.update(definitions)
+        for name in generate(self._argument_types)[1].keys() & self.components.keys():
+            if "properties" in self.components[name]:  # `RemoteFunction` refuses unknown fields at every depth.
+                self.components[name]["additionalProperties"] = False
         self._schemas = {id(hint): schema for hint, schema in zip(self._types, schemas, strict=True)}
 
     def get(self, hint: Any) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_o
 import msgspec
 
 from quorate.common.serialization.codec import AttributesCodec
+from quorate.common.serialization.json_members import MemberChecker
 from quorate.common.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.schema import resolve_hints
@@ -99,6 +100,7 @@ class RemoteFunction:
         """The type of the JSON object that callers send."""
         self._parameter_names = self.arguments_struct.__struct_fields__
         self._decoder = msgspec.json.Decoder(self.arguments_struct, dec_hook=partial(decode_custom_type, mode="input"))
+        self._check_members = MemberChecker(self.arguments_struct).check
         self._trusted_return_type = self.return_type if self.return_type in (int, str, bool, type(None)) else None
 
     def decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -111,6 +113,7 @@ class RemoteFunction:
             values = msgspec.structs.astuple(self._decode(arguments or b"{}"))
         except msgspec.ValidationError as error:
             raise pydantic_json.with_full_path(error) from None
+        self._check_members(arguments)
         return values[: self._positional_count], dict(
             zip(self._parameter_names[self._positional_count :], values[self._positional_count :], strict=True)
         )

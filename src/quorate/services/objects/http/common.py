@@ -10,11 +10,12 @@ from http import HTTPStatus
 from itertools import accumulate
 from types import MappingProxyType
 from typing import Final
-from urllib.parse import parse_qsl, quote
+from urllib.parse import quote
 
 import msgspec
 
 from quorate.net.http1.messages import Request, Response
+from quorate.net.http1.strict_input import read_query
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
 from quorate.objects.protocol.messages import Call, Problem
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
@@ -57,6 +58,14 @@ STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
 )
 """Maps each `Problem.code` to an HTTP status."""
 
+_OWN_HEADERS: Final = (
+    "quorate-attempt",
+    "quorate-consistency",
+    "quorate-require-leader",
+    "quorate-timeout",
+    "quorate-token",
+)
+
 READ_FIELDS: Final = Call("", b"{}")
 """A call with an empty method name returns the object's fields."""
 
@@ -77,6 +86,7 @@ class CallOptions:
     def __init__(self, request: Request) -> None:
         """Parse the headers. Raises `RequestError` if one is invalid."""
         self.headers = request.headers
+        _reject_unsupported_headers(request)
         self.request_id = parse_request_id(request)
         self.is_retry = _is_retry(request)
         self.timeout_s = _parse_timeout_s(request)
@@ -90,9 +100,9 @@ class ListQuery:
 
     __slots__ = ("after", "limit", "type_name")
 
-    def __init__(self, type_name: str, query: str) -> None:
-        """Parse the query string. Raises `RequestError` if it is invalid."""
-        parameters = dict(parse_qsl(query, keep_blank_values=True))
+    def __init__(self, type_name: str, request: Request) -> None:
+        """Parse the query string. Raises `RequestError` or `BadRequestError` if it is invalid."""
+        parameters = read_query(request, ("after", "limit"))
         limit = parameters.get("limit", "100")
         if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
             raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
@@ -123,6 +133,19 @@ class ListQuery:
 
 def step_timeout_s(deadline_s: float) -> float:
     return (deadline_s - asyncio.get_running_loop().time()) * LIST_TIME_FRACTION
+
+
+def _reject_unsupported_headers(request: Request) -> None:
+    """Raise `RequestError` for a header that asks for a guarantee which the request would not get."""
+    for name in request.headers:
+        if not name.startswith(("quorate-", "if-")) or name in _OWN_HEADERS:
+            continue
+        if name.startswith("quorate-"):
+            raise RequestError("invalid", f"{name[:80]}: unknown header; the API has {', '.join(_OWN_HEADERS)}")
+        if name in ("if-match", "if-none-match", "if-unmodified-since") and request.method not in ("GET", "HEAD"):
+            raise RequestError("invalid", f"{name}: conditional writes are not supported; check the state in a method")
+    if (value := request.headers.get("quorate-require-leader", "true")) not in ("true", "false"):
+        raise RequestError("invalid", f"quorate-require-leader: {value[:80]}: must be true or false")
 
 
 def parse_request_id(request: Request) -> str:

@@ -45,6 +45,7 @@ from msgspec.structs import replace
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import (
+    BadRequestError,
     DeferredResponse,
     HandlerResult,
     Request,
@@ -53,6 +54,7 @@ from quorate.net.http1.messages import (
 )
 from quorate.net.http1.rebinding import foreign_host
 from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
@@ -282,6 +284,8 @@ class HttpListener:
             if error.problem.code in ("not_found", "unsupported", "method_not_allowed"):
                 return _route_error(request, error.problem, self._executor.catalogue)
             return problem_response(error.problem)
+        except BadRequestError as error:
+            return problem_response(Problem("invalid", "BadRequest", str(error)))
 
     def _token_owner(self, request: Request) -> str | None:
         """Return the owner of the request's bearer token, or None if it has no valid token."""
@@ -411,6 +415,8 @@ class HttpListener:
     def _get(self, request: Request) -> HandlerResult:
         if page := self._pages.get(request.path):
             return page
+        if request.path in ("/openapi.json", "/-/nodes", "/-/shards"):
+            read_query(request)
         if request.path == "/openapi.json":
             return Response(HTTPStatus.OK, "application/json", self._require_catalogue().openapi)
         if request.path == "/-/nodes":
@@ -422,6 +428,7 @@ class HttpListener:
         if len(parts) == 2:
             target = _parse_target(catalogue := self._require_catalogue(), parts)
             _check_allowed(catalogue, target.type_name, "read")
+            read_query(request)
             if target.type_name in catalogue.eventual:
                 return self._eventual.call(target, READ_FIELDS, options)
             read_options = _parse_read_options(target.type_name, options)
@@ -429,13 +436,15 @@ class HttpListener:
         if len(parts) == 1:
             _parse_target(catalogue := self._require_catalogue(), [*parts, "-"])
             _check_allowed(catalogue, parts[0], "list")
-            query = ListQuery(parts[0], request.query)
+            query = ListQuery(parts[0], request)
             if query.type_name in catalogue.eventual:
                 return self._eventual.list(query, options)
             return self._list(query, _parse_read_options(query.type_name, options), options)
         raise RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
 
     def _post(self, request: Request, options: CallOptions) -> HandlerResult:
+        if request.query:
+            read_query(request)
         parts, caller = _split_path(request.path), self._principal_of(request).name
         if len(parts) == 3 and parts[2]:
             target = _parse_target(catalogue := self._require_catalogue(), parts)
@@ -446,7 +455,7 @@ class HttpListener:
             if parts[0] in catalogue.eventual:
                 return self._eventual.call(target, Call(parts[2], request.body or b"{}", "", "", caller), options)
             if options.consistency is not None:
-                reject_replica_count(parts[0], options.consistency)
+                _check_write_consistency(parts[0], options.consistency)
             call = Call(parts[2], request.body or b"{}", options.request_id, "", caller)
             return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
@@ -455,7 +464,7 @@ class HttpListener:
                     "not_found", f"there is no transaction {parts[0]}; available: {_format_names(available)}"
                 )
             if options.consistency is not None:
-                reject_replica_count(parts[0], options.consistency)
+                _check_write_consistency(parts[0], options.consistency)
             pending = self._executor.run(
                 parts[0],
                 request.body or b"{}",
@@ -494,10 +503,11 @@ class HttpListener:
             raise RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
         target, options = _parse_target(catalogue := self._require_catalogue(), parts), CallOptions(request)
         _check_allowed(catalogue, target.type_name, "delete")
+        read_query(request)
         if target.type_name in catalogue.eventual:
             return self._eventual.delete(target, options)
         if options.consistency is not None:
-            reject_replica_count(target.type_name, options.consistency)
+            _check_write_consistency(target.type_name, options.consistency)
         pending = self._executor.delete(
             target,
             request_id=options.request_id,
@@ -624,6 +634,12 @@ def _parse_read_options(type_name: str, options: CallOptions) -> ObjectReadOptio
     return ObjectReadOptions(level, max_age_ms, options.token.strong)
 
 
+def _check_write_consistency(name: str, text: str) -> None:
+    """Raise `RequestError` unless the header names a level for reads, all of which a strong write satisfies."""
+    reject_replica_count(name, text)
+    _parse_consistency(text)
+
+
 @lru_cache(maxsize=64)
 def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
     """Return the level and the maximum staleness in milliseconds. Raises `RequestError` if the header is invalid."""
@@ -640,6 +656,8 @@ def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
                 "invalid", "quorate-consistency: bounded needs a maximum age, as in `bounded; max-age=0.5`"
             )
         max_age_ms = int(parse_seconds("max-age", option.removeprefix("max-age="), 1e6) * 1000)
+    elif option:
+        raise RequestError("invalid", f"quorate-consistency: {name} takes no options; only bounded has a max-age")
     return level, max_age_ms
 
 

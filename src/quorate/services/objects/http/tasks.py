@@ -8,14 +8,14 @@ DELETE /-/tasks/ID
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final, Literal
-from urllib.parse import parse_qsl
 
 import msgspec
 
 from quorate.net.http1.messages import Request, Response
+from quorate.net.http1.strict_input import NoFields, parse_body, read_json_object, read_query
 from quorate.objects.protocol.messages import Catalogue
 from quorate.services.objects.execution.result import unavailable
 from quorate.services.objects.http.common import (
@@ -42,18 +42,21 @@ class TaskRoutes:
         access, options = TaskAccess(catalogue), CallOptions(request)
         match request.method, parts[1:]:
             case "GET" | "HEAD", ["tasks"]:
-                return self._list(request.query, access, options.timeout_s)
+                return self._list(read_query(request, TaskQuery.__struct_fields__), access, options.timeout_s)
             case "POST", ["tasks", task_id, "retry"]:
+                read_query(request)
+                parse_body(read_json_object(request), NoFields)
                 return self._change("retry", task_id, access, options)
             case "DELETE", ["tasks", task_id]:
+                read_query(request)
                 return self._change("cancel", task_id, access, options)
         expected = "GET /-/tasks, POST /-/tasks/ID/retry or DELETE /-/tasks/ID"
         raise RequestError("not_found", f"{request.method} {request.path}: expected {expected}")
 
-    async def _list(self, query: str, access: TaskAccess, timeout_s: float) -> Response:
+    async def _list(self, query: Mapping[str, str], access: TaskAccess, timeout_s: float) -> Response:
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         try:
-            parsed = TaskQuery.parse(dict(parse_qsl(query, keep_blank_values=True)))
+            parsed = TaskQuery.parse(query)
             async with asyncio.timeout_at(deadline_s), self._list_semaphore:
                 page = await self._manager.list(parsed, access, step_timeout_s(deadline_s))
         except TaskRequestError as error:

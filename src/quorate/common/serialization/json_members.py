@@ -1,0 +1,109 @@
+"""Finds the members of a JSON document that msgspec would drop: repeated ones, and those that a class does not have."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+from msgspec import inspect
+
+_RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.TypedDictType)
+
+
+def _unique_members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    members = dict(pairs)
+    if len(members) < len(pairs):
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise msgspec.ValidationError(f"Object contains the field `{name[:100]}` more than once")
+    return members
+
+
+# Only the standard library's decoder reports repeated members. Numbers are not needed, and may be slow to convert.
+_decode: Final = json.JSONDecoder(object_pairs_hook=_unique_members, parse_int=str, parse_float=str).raw_decode
+
+
+def reject_repeated_members(data: bytes) -> Any:
+    """Raise `msgspec.ValidationError` if an object in valid JSON repeats a name.
+
+    Return the document, with its numbers as strings.
+    """
+    return _decode(data.lstrip().decode())[0]
+
+
+class MemberChecker:
+    """Checks that decoding a JSON object as a struct has used all of its members, also in nested objects.
+
+    msgspec can refuse unknown fields only for a struct that asks for it, and never for a dataclass or a `TypedDict`.
+    """
+
+    def __init__(self, struct_type: type[msgspec.Struct]) -> None:
+        """The struct itself must have `forbid_unknown_fields`."""
+        self._struct_type = struct_type
+
+    def check(self, data: bytes) -> None:
+        """Raise `msgspec.ValidationError` for a repeated or unknown member. msgspec must have accepted `data`."""
+        if data.count(b":") > 1:
+            document = reject_repeated_members(data)
+            for field in self._fields_with_records:
+                _reject_unknown(document.get(field.encode_name), field.type, f"$.{field.encode_name}")
+
+    @cached_property
+    def _fields_with_records(self) -> list[inspect.Field]:
+        info = inspect.type_info(self._struct_type)
+        assert isinstance(info, inspect.StructType)
+        return [field for field in info.fields if _has_records(field.type)]
+
+
+def _has_records(info: inspect.Type) -> bool:
+    match info:
+        case inspect.Metadata():
+            return _has_records(info.type)
+        case inspect.UnionType():
+            return any(map(_has_records, info.types))
+        case inspect.TupleType():
+            return any(map(_has_records, info.item_types))
+        case inspect.CollectionType():
+            return _has_records(info.item_type)
+        case inspect.DictType():
+            return _has_records(info.value_type)
+    return isinstance(info, (*_RECORD_TYPES, inspect.NamedTupleType))
+
+
+def _reject_unknown(value: Any, info: inspect.Type, path: str) -> None:
+    if isinstance(value, dict | list):
+        for key, child, child_info in _children(value, info, path):
+            if isinstance(child, dict | list):
+                _reject_unknown(child, child_info, f"{path}[{key}]" if isinstance(key, int) else f"{path}.{key[:100]}")
+
+
+def _children(value: Any, info: inspect.Type, path: str) -> Iterator[tuple[str | int, Any, inspect.Type]]:
+    """Yield the key, the value and the type of each member or element, if `value` was decoded as this type."""
+    match info, value:
+        case inspect.Metadata(type=inner), _:
+            yield from _children(value, inner, path)
+        case inspect.UnionType(types=options), _:  # msgspec allows only unions in which a value has one type.
+            for option in options:
+                yield from _children(value, option, path)
+        case inspect.DictType(value_type=value_type), dict():
+            yield from ((key, child, value_type) for key, child in value.items())
+        case inspect.CollectionType(item_type=item_type), list():
+            yield from ((index, child, item_type) for index, child in enumerate(value))
+        case inspect.TupleType(item_types=types), list():
+            yield from zip(range(len(value)), value, types, strict=False)
+        case inspect.NamedTupleType(fields=fields), list():
+            yield from zip(range(len(value)), value, (field.type for field in fields), strict=False)
+        case _, dict() if isinstance(info, _RECORD_TYPES) and not getattr(info, "array_like", False):
+            tag_field, tag = getattr(info, "tag_field", None), str(getattr(info, "tag", None))
+            if tag_field is not None and value.get(tag_field, tag) != tag:
+                return
+            known = {field.encode_name: field.type for field in info.fields}
+            for name, child in value.items():
+                if name in known:
+                    yield name, child, known[name]
+                elif name != tag_field:
+                    problem = f"Object contains unknown field `{name[:100]}` (it takes {', '.join(known) or 'none'})"
+                    raise msgspec.ValidationError(f"{problem} - at `{path}`")
