@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -111,7 +112,7 @@ class Credentials:
 def _load_token(file: Path) -> str:
     """Return the first token in a file that has the format of a node's token file, or raise `CliError`."""
     for line in file.read_text(errors="replace").splitlines():
-        if words := line.partition("#")[0].split():
+        if words := re.sub(r"(?:^|\s)#.*", "", line).split():
             return words[-1]
     raise CliError(f"{file} contains no token")
 

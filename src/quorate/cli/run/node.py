@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -132,7 +132,7 @@ def node(
     }
     if stop_with_fd is not None:
         watch_supervisor(stop_with_fd)
-    overrides = parse_settings(settings) | {name: value for name, value in flags.items() if value is not None}
+    overrides = merge_settings(parse_settings(settings), flags)
     variables = node_variables(stop_with_fd)
     if file is None and not overrides and KEYS_BY_VARIABLE.keys().isdisjoint(variables):
         raise click.UsageError(
@@ -181,8 +181,18 @@ def parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
             raise click.BadParameter(
                 f"{setting!r} must be NAME=VALUE, as in timing.election_timeout_ms=1000", param_hint="--set"
             )
-        parsed[name] = value
+        if parsed.setdefault(name, value) != value:
+            raise click.BadParameter(f"{name} is set twice; separate a list's items with commas", param_hint="--set")
     return parsed
+
+
+def merge_settings(settings: Mapping[str, SettingValue], flags: Mapping[str, Any]) -> dict[str, SettingValue]:
+    """Combine the values of `--set` with those that other options give. An option that is not used has None."""
+    given = {name: value for name, value in flags.items() if value is not None}
+    for name in given.keys() & settings.keys():
+        if str(given[name]) != str(settings[name]):
+            raise click.BadParameter(f"{name} is also set by another argument; remove one of them", param_hint="--set")
+    return {**settings, **given}
 
 
 def _stop_on_pipe_close(pipe_fd: int) -> None:

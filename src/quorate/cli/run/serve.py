@@ -38,7 +38,14 @@ from quorate.cli.run.local_cluster import (
     run_cluster,
     status_command,
 )
-from quorate.cli.run.node import load_node_config, node_variables, parse_settings, run_and_exit, watch_supervisor
+from quorate.cli.run.node import (
+    load_node_config,
+    merge_settings,
+    node_variables,
+    parse_settings,
+    run_and_exit,
+    watch_supervisor,
+)
 from quorate.cli.run.options import (
     DEFAULT_NODES,
     fresh_option,
@@ -195,12 +202,11 @@ def _local_cluster_settings(
         if name.partition(".")[0] not in OVERRIDABLE_SECTIONS:
             sections = ", ".join(f"[{section}]" for section in OVERRIDABLE_SECTIONS)
             raise click.BadParameter(f"without --config, {name} must be in one of {sections}", param_hint="--set")
-    settings = {**overrides, "objects.code": str(file.absolute())}
     if cors_origins:
         for _, _, requirement in ObjectsConfig(cors_origins=cors_origins).problems(0):
             raise click.BadParameter(requirement, param_hint="--cors-origin")
-        settings["objects.cors_origins"] = ",".join(cors_origins)
-    return settings
+    flags = {"objects.code": str(file.absolute()), "objects.cors_origins": ",".join(cors_origins) or None}
+    return merge_settings(overrides, flags)
 
 
 def _run_reloaded(run: Callable[[], bool], watcher: CodeWatcher) -> bool:

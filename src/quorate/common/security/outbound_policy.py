@@ -41,6 +41,7 @@ _METADATA_NETWORKS: Final = tuple(
         "fe80::a9fe:a9fe",  # OpenStack
     )
 )
+NETWORK_RULE: Final = "a network must be written with its first address"
 _NOT_LOCAL_ERRORS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH, errno.EINVAL})
 
 
@@ -185,7 +186,7 @@ def _refusal(host: str, port: int, reason: str) -> DestinationRefused:
 
 @lru_cache(maxsize=1024)
 def _parse_network(text: str) -> IPv4Network | IPv6Network:
-    network = ip_network(text, strict=False)
+    network = ip_network(text)  # "10.1.2.3/8" is an error, because it would cover far more than it appears to.
     if isinstance(network, IPv6Network) and (mapped := network.network_address.ipv4_mapped) is not None:
         return IPv4Network((mapped, network.prefixlen - 96))
     return network

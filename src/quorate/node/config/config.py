@@ -28,7 +28,7 @@ from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
-from quorate.common.security.outbound_policy import parse_destination
+from quorate.common.security.outbound_policy import NETWORK_RULE, parse_destination
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import SettingsReader, keys_of, render_section, toml_value
@@ -446,7 +446,7 @@ def make_config(
     Raises:
         ConfigError: The settings are invalid. The error lists all problems.
     """
-    tree = _copy_tree(settings)
+    tree, problems = _copy_tree(settings), []
     for dotted_key, value in (overrides or {}).items():
         *sections, name = dotted_key.split(".")
         target: Any = tree
@@ -454,7 +454,10 @@ def make_config(
             target = target.setdefault(section, {}) if isinstance(target, dict) else None
         if isinstance(target, dict):
             target[name] = _parse_override(dotted_key, value) if isinstance(value, str) else value
+        else:
+            problems.append(f"{dotted_key}: no such setting; {'.'.join(sections)} is not a section")
     reader = _NodeConfigReader(tree, directory or Path())
+    reader.problems += problems
     config = reader.read()
     if config is None:
         raise ConfigError(source, reader.problems)
@@ -598,6 +601,8 @@ class _NodeConfigReader(SettingsReader):
         for name, value in section.items():
             if f"{prefix}{name}" not in _KNOWN_KEYS:
                 self._report_unknown_key(f"{prefix}{name}")
+            elif "." in name:  # In TOML, the dots of a quoted key do not separate sections.
+                self.problems.append(f'{prefix}"{name}": no such setting; remove the quotes')
             elif isinstance(value, dict) and name != "members":
                 self._check_unknown_keys(value, f"{prefix}{name}.")
 
@@ -809,7 +814,8 @@ class _NodeConfigReader(SettingsReader):
                     parse_destination(entry)
                 except ValueError:
                     examples = '"lb.example.com", "10.0.0.0/8:2379" or "[::1]:4181"'
-                    self.report_invalid(f"outbound.{key}", entry, f"must be HOST or HOST:PORT, such as {examples}")
+                    requirement = f"must be HOST or HOST:PORT, such as {examples}; {NETWORK_RULE}"
+                    self.report_invalid(f"outbound.{key}", entry, requirement)
 
     def _check_storage(self, storage: StorageConfig) -> None:
         if storage.snapshot_threshold_bytes < 2 * storage.segment_bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import logging
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,6 +17,8 @@ _log = logging.getLogger(__name__)
 
 MIN_TOKEN_BYTES: Final = 16
 """The minimum token length. It also prevents a line with only a name from being accepted as a token."""
+_COMMENT: Final = re.compile(rb"(?:^|\s)#.*")
+"""A `#` inside a word is a part of it. Otherwise the beginning of such a token would be enough to authenticate."""
 
 
 class CredentialFile(ABC):
@@ -69,12 +72,19 @@ class TokenFile(CredentialFile):
         super().__init__(setting, path)
 
     def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
+        owners: dict[bytes, str] = {}
         for line_number, line in enumerate(content.splitlines(), 1):
-            match line.partition(b"#")[0].split():
+            match _COMMENT.sub(b"", line).split():
                 case []:
                     continue
                 case [*name, token] if len(name) < 2 and len(token) >= MIN_TOKEN_BYTES:
-                    yield name[0].decode("utf-8", "replace") if name else self._default_name, token
+                    owner = name[0].decode("utf-8", "replace") if name else self._default_name
+                    if owners.setdefault(token, owner) != owner:
+                        raise OSError(
+                            f"{self._setting}: {self._path}, line {line_number}: an earlier line has this token with "
+                            "another name: give each name its own token"
+                        )
+                    yield owner, token
                 case _:
                     raise OSError(
                         f"{self._setting}: {self._path}, line {line_number}: expected TOKEN or NAME TOKEN, where the "

@@ -23,7 +23,7 @@ class PasswordFile(CredentialFile):
     """
 
     def find_password(self, user: str) -> str | None:
-        """Return a user's password, or None for an unknown user. If a user is listed twice, the last entry applies."""
+        """Return a user's password, or None for an unknown user. As in Java, a JAAS file's last entry applies."""
         passwords = [password for name, password in self._entries if name == user]
         return passwords[-1].decode() if passwords else None
 
@@ -35,6 +35,7 @@ class PasswordFile(CredentialFile):
         return self._parse_jaas(text) if _JAAS_SERVER_SECTION.search(text) else self._parse_lines(text)
 
     def _parse_lines(self, text: str) -> Iterator[tuple[str, bytes]]:
+        users: set[str] = set()
         for line_number, line in enumerate(text.split("\n"), 1):
             words = line.split()
             if not words or words[0].startswith("#"):
@@ -44,6 +45,12 @@ class PasswordFile(CredentialFile):
                     f"{self._setting}: {self._path}, line {line_number}: expected NAME PASSWORD, or a JAAS file with a "
                     "Server section"
                 )
+            if words[0] in users:
+                raise OSError(
+                    f"{self._setting}: {self._path}, line {line_number}: an earlier line has the same user, and a user "
+                    "can have only one password"
+                )
+            users.add(words[0])
             yield words[0], words[1].encode()
 
     def _parse_jaas(self, text: str) -> Iterator[tuple[str, bytes]]:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from quorate.common.security.outbound_policy import AllowList
+from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting
@@ -72,4 +72,5 @@ class ConsulConfig(ServiceConfig):
         try:
             AllowList(self.check_allow_list)
         except ValueError:
-            yield "consul.check_allow_list", list(self.check_allow_list), "must list addresses, networks or host names"
+            requirement = f"must list addresses, networks or host names; {NETWORK_RULE}"
+            yield "consul.check_allow_list", list(self.check_allow_list), requirement

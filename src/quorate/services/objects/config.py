@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from quorate.common.security.outbound_policy import AllowList
+from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import int_setting, path_setting
 
@@ -63,7 +63,7 @@ class ObjectsConfig(ServiceConfig):
         try:
             AllowList(self.outbound_allow_list)
         except ValueError:
-            requirement = "must list addresses, networks or host names, without a scheme or port"
+            requirement = f"must list addresses, networks or host names, without a scheme or port; {NETWORK_RULE}"
             yield "objects.outbound_allow_list", list(self.outbound_allow_list), requirement
 
     def caller_token_file(self) -> Path | None:

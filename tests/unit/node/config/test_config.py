@@ -140,6 +140,10 @@ def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
         ({"listen": {"zookeper": "h:1"}}, "listen.zookeper: no such setting; did you mean listen.zookeeper?"),
         ({"election_timeout": 400}, "no such setting; did you mean timing.election_timeout_ms?"),
         ({"timing": {"max_connections": 4}}, "no such setting; did you mean limits.max_connections?"),
+        ({"tls.client_ca": "ca.pem"}, '"tls.client_ca": no such setting; remove the quotes'),
+        ({"tls": {"etcd.client_ca": "ca.pem"}}, 'tls."etcd.client_ca": no such setting; remove the quotes'),
+        ({"outbound": {"allow": ["10.1.2.3/8"]}}, "a network must be written with its first address"),
+        ({"services": ["consul"], "consul": {"check_allow_list": ["10.1.2.3/8"]}}, "with its first address"),
         ({"timing": {"qqq": 4}}, "valid settings are timing.election_timeout_ms, timing.max_election_timeout_ms"),
         ({"timing": {"heartbeat_interval_ms": 101}}, "must be at most a third of timing.election_timeout_ms (300)"),
         ({"timing": {"election_timeout_ms": 400.5}}, "timing.election_timeout_ms = 400.5: must be an integer"),
@@ -186,6 +190,11 @@ def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
 def test_error_names_the_invalid_setting_and_its_allowed_values(changes: dict[str, Any], expected: str) -> None:
     reported = config_problems(minimal(**changes))
     assert any(expected in problem for problem in reported), reported
+
+
+def test_override_below_a_value_is_not_ignored() -> None:
+    with pytest.raises(ConfigError, match=r"data\.dir: no such setting; data is not a section"):
+        make_config(minimal(), {"data.dir": "/mnt/data"})
 
 
 def test_session_timeout_range_is_configurable_and_validated() -> None:

@@ -210,6 +210,18 @@ def test_service_client_is_an_operator_only_if_signed_by_the_cluster_ca(tmp_path
 # --- token files -----------------------------------------------------------------------------------------
 
 
+def test_no_part_of_a_token_file_is_ignored(token_config: NodeConfig) -> None:
+    file = token_config.admin.operator_token_file
+    assert file is not None
+    file.write_text("ann token-of-ann-001#rest #comment")
+    authorizer = Authorizer(token_config)
+    assert access_level(authorizer, token="token-of-ann-001#rest") == "write"
+    assert access_level(authorizer, token="token-of-ann-001") == "none"
+    file.write_text("ann token-of-ann-001\nbob token-of-ann-001")
+    with pytest.raises(OSError, match="line 2: an earlier line has this token with another name"):
+        Authorizer(token_config)
+
+
 def test_token_files_are_reloaded(token_config: NodeConfig, caplog: pytest.LogCaptureFixture) -> None:
     authorizer, file = Authorizer(token_config), token_config.admin.operator_token_file
     assert file is not None

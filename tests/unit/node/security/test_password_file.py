@@ -57,6 +57,11 @@ def test_invalid_file_is_rejected_without_quoting_it(tmp_path: Path, text: str) 
     assert "SECRET" not in str(raised.value).rpartition("/users")[2]
 
 
+def test_user_with_two_passwords_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="line 2: an earlier line has the same user"):
+        PasswordFile("users", write(tmp_path / "users", "bob one\nbob two"))
+
+
 def test_reload_changes_and_revokes_passwords(tmp_path: Path) -> None:
     path = write(tmp_path / "users", "# a comment\n\nbob one#1\n")
     authorizer = Authorizer(configure(sasl_users_file=str(path)))
