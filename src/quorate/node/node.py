@@ -231,7 +231,10 @@ class Node:
             include_process_metrics=self._environment.process_id != 0,
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
-        console = Console(authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit)
+        connections = ConnectionShare()
+        console = Console(
+            authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit, connections
+        )
         diagnostics = DiagnosticsReporter(self._environment, self._security.tls, self._quiescence.live_peers)
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
@@ -244,7 +247,7 @@ class Node:
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }
-        return AdminRouter(routes, authorizer, audit, console)
+        return AdminRouter(routes, authorizer, audit, console, connections)
 
     @property
     def operations(self) -> AdminOperations:
@@ -394,6 +397,9 @@ class Node:
 
     def frontend_config(self, hosted: HostedService) -> FrontendConfig:
         config, budget = self.config, self._environment.connections
+        connections = budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare()
+        if self._security.audit is not None and hosted.host:
+            self._security.audit.listeners[hosted.service.name] = connections
         return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
@@ -409,7 +415,7 @@ class Node:
             scheduler=self._scheduler,
             memory=self.memory.child(hosted.service.name),
             quota=self.quotas.quota_of(hosted.service.name),
-            connections=budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare(),
+            connections=connections,
             credentials=self._security.credentials(hosted.service.name),
             reload_credentials=self._security.reload,
             outbound_policy=self.cluster_listeners.policy,

@@ -629,8 +629,7 @@ class AuditSink(Protocol):
     ) -> None:
         """Record that a client was denied access.
 
-        Denials are recorded regardless of `logs_reads` and `logs_writes`. They are rate-limited to a burst of 1,000 and
-        then one per second.
+        Denials are recorded regardless of `logs_reads` and `logs_writes`. They are limited per client.
 
         Args:
             listener: The name of the listener that received the request.
@@ -874,7 +873,7 @@ class FrontendConfig:
     quota: StorageQuota = field(default_factory=StorageQuota)
     """The service's storage quota. The frontend reports its usage there, and enforces it."""
     connections: ConnectionShare = field(default_factory=ConnectionShare)
-    """This listener's part of the open file limit, which can lower `limits.max_connections` at any time."""
+    """Admits this listener's connections. The open file limit can lower `limits.max_connections` at any time."""
     data_dir: str = ""
     wal_size_bytes: Callable[[], int] = lambda: 0
     """Returns the size of the WAL, which all groups of the node share."""

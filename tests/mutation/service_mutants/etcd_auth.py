@@ -9,7 +9,7 @@ from tests.mutation.mutant import Change, Mutant
 _AUTH_STORE: Final = "quorate.services.etcd.store.auth_store"
 _STORE: Final = "quorate.services.etcd.store.store"
 _READ_QUEUE: Final = "quorate.services.etcd.pipeline.read_queue"
-_WATCH_MANAGER: Final = "quorate.services.etcd.watch.manager"
+_FRONTEND: Final = "quorate.services.etcd.frontend"
 
 
 def _etcd(name: str, description: str, *changes: Change) -> Mutant:
@@ -49,13 +49,7 @@ MUTANTS: Final = (
     _etcd(
         "watch_outlives_its_permission",
         "A watch ends when its permission is revoked: only new watches are checked",
-        Change(
-            _WATCH_MANAGER,
-            """        if self._checked_auth_changes != self._auth_store.change_count:
-            self._recheck_permissions()
-""",
-            "",
-        ),
+        Change(_FRONTEND, "        self._watch_manager.recheck_permissions()\n", ""),
     ),
     _etcd(
         "auth_revision_not_incremented",

@@ -58,6 +58,10 @@ class Client(ABC):
         """Send a write whose keys are as long as possible. It raises `Refused` for an anonymous client."""
 
     @abstractmethod
+    def hold(self) -> None:
+        """Keep the connection as busy as an anonymous client can. This returns once the node has seen a request."""
+
+    @abstractmethod
     def watch(self, key: str) -> None:
         """Open a stream or a blocking request for an existing entry. Only `wait_for_change` may follow."""
 

@@ -197,6 +197,9 @@ class ZooKeeperClient(Client):
     def send_large_request(self) -> None:
         self.create_many([LONG_KEY * 32], b"")
 
+    def hold(self) -> None:
+        self.call(Op.EXISTS, buffer(b"/") + b"\1")
+
     def watch(self, key: str) -> None:
         self.call(Op.EXISTS, buffer(f"/entries/{key}".encode()) + b"\1")
 
@@ -289,6 +292,9 @@ class EtcdClient(Client):
     def send_large_request(self) -> None:
         self._put_all([f"{LONG_KEY}{number}" for number in range(32)], b"")
 
+    def hold(self) -> None:
+        self.receive(self.open("grpc.health.v1.Health/Watch", pb.HealthCheckRequest()))
+
     def watch(self, key: str) -> None:
         request = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key.encode()))
         self._watch_id = self.open("Watch/Watch", request, half_close=False)
@@ -369,6 +375,11 @@ class ObjectsClient(HttpClient):
     def send_large_request(self) -> None:
         self.write(LONG_KEY[:8_000], b"")
 
+    def hold(self) -> None:
+        self.send("GET", "/")
+        self.receive()
+        self.socket.sendall(b"POST / HTTP/1.1\r\n")
+
     def watch(self, key: str) -> None:
         raise NotImplementedError
 
@@ -418,6 +429,10 @@ class ConsulClient(HttpClient):
 
     def send_large_request(self) -> None:
         self._set_all([LONG_KEY] * 32, b"")
+
+    def hold(self) -> None:
+        self.call("GET", "/v1/catalog/nodes")
+        self.send("GET", "/v1/catalog/nodes?index=999999&wait=10m")
 
     def watch(self, key: str) -> None:
         self.read(key)

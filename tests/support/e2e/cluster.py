@@ -219,8 +219,11 @@ class Node:
 
     def get_json(self, path: str) -> Any:
         """Return the JSON at `path` on the admin listener, or None if the node does not respond."""
+        request = urllib.request.Request(f"http://{self.config.listen.admin}{path}")
+        if (tokens := self.config.admin.operator_token_file) is not None:
+            request.add_header("authorization", f"Bearer {tokens.read_text().split()[-1]}")
         try:
-            with urllib.request.urlopen(f"http://{self.config.listen.admin}{path}", timeout=5) as response:
+            with urllib.request.urlopen(request, timeout=5) as response:
                 return json.load(response)
         except (OSError, HTTPException, ValueError):
             return None

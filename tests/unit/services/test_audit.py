@@ -69,6 +69,7 @@ class RecordingAuditSink:
         reason: str,
         details: object = None,
     ) -> None:
+        self.principals.add(principal)
         self.records.append((operation, details or principal.name, reason))
 
 

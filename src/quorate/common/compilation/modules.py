@@ -47,6 +47,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.net.server.input_scheduler",
             "quorate.net.server.request_metrics",
             "quorate.common.runtime.deadlines",
+            "quorate.common.runtime.fair_share",
             "quorate.common.runtime.framing",
             "quorate.common.runtime.histogram",
             "quorate.common.runtime.memory",

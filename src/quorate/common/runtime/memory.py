@@ -7,14 +7,17 @@ one listener add up to less than the node's limit, but those of all listeners ad
 A budget is enforced in one of three ways, depending on whether its memory can be refused:
 
 - `charge` only counts. The caller checks `is_exceeded`, and rejects or postpones further requests.
-- `reserve` refuses memory that would exceed the limit of the connection, the budget or an ancestor.
+- `reserve` refuses memory that would exceed the limit of the connection, the budget or an ancestor. If the budget
+  itself is full, it first evicts the connections of a client that holds more (see `fair_share`).
 - `update` is for buffers that already exist. It makes room by closing the slowest connections.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
-from typing import Final, NamedTuple, Protocol
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, Final, NamedTuple, Protocol
+
+from quorate.common.runtime.fair_share import UNKNOWN_CLIENT, ClientId, FairShare
 
 DEFAULT_MEMORY_BYTES: Final = 2 << 30
 MIN_MEMORY_BYTES: Final = 256 << 20
@@ -72,7 +75,14 @@ class MemoryBudget:
         self.used_bytes = 0
         self.children: dict[str, MemoryBudget] = {}
         self._parent = parent
-        self._reserved: dict[Hashable, int] = {}
+        self.client_of: Callable[[Any], ClientId] = lambda connection: UNKNOWN_CLIENT
+        """Returns the client of a connection that is passed to `reserve`."""
+        self.evict: Callable[[Any], None] = lambda connection: None
+        """Ends such a connection, which must then `release` its memory. It is needed if `client_of` is set."""
+        self._reserved: FairShare[Hashable] = FairShare()
+        self._evicted: dict[Hashable, int] = {}
+        """The bytes that evicted connections have yet to release. They are available already."""
+        self._evicted_bytes = 0
         self._buffered: dict[BudgetedConnection, int] = {}
         """Ordered by when each connection's buffer last shrank, oldest first."""
 
@@ -108,18 +118,30 @@ class MemoryBudget:
 
     def reserve(self, connection: Hashable, size_bytes: int) -> bool:
         """Charge `size_bytes` to `connection` and return True, or return False if that would exceed a limit."""
-        connection_bytes = self._reserved.get(connection, 0) + size_bytes
-        if connection_bytes > self.connection_limit_bytes or self._find_exceeded(size_bytes) is not None:
+        connection_bytes = self._reserved.amount_of(connection) + size_bytes
+        if connection_bytes > self.connection_limit_bytes or connection in self._evicted:
             return False
-        self._reserved[connection] = connection_bytes
+        client = self.client_of(connection)
+        while (exceeded := self._find_exceeded(size_bytes - self._evicted_bytes)) is not None:
+            victim = self._reserved.find_victim(client, size_bytes) if exceeded is self else None
+            if victim is None or victim == connection:
+                return False
+            self._evicted[victim] = self._reserved.remove(victim)
+            self._evicted_bytes += self._evicted[victim]
+            self.evict(victim)
+        self._reserved.add(connection, client, size_bytes)
         self.charge(size_bytes)
         return True
 
     def release(self, connection: Hashable, size_bytes: int) -> None:
         """Free memory that `reserve` has granted."""
-        self._reserved[connection] -= size_bytes
-        if not self._reserved[connection]:
-            del self._reserved[connection]
+        if connection in self._evicted:
+            self._evicted_bytes -= size_bytes
+            self._evicted[connection] -= size_bytes
+            if not self._evicted[connection]:
+                del self._evicted[connection]
+        else:
+            self._reserved.subtract(connection, size_bytes)
         self.charge(-size_bytes)
 
     def update(self, connection: BudgetedConnection, buffered_bytes: int) -> None:

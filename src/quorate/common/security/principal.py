@@ -24,6 +24,9 @@ class AuthMethod(enum.StrEnum):
     """The cluster's shared secret."""
 
 
+_UNVERIFIED_METHODS: Final = (AuthMethod.NONE, AuthMethod.DIGEST)
+
+
 @dataclass(frozen=True, slots=True)
 class Principal:
     """The identity of a client or peer, and how it was authenticated. Every connection has one from the start."""
@@ -33,6 +36,11 @@ class Principal:
     auth_method: AuthMethod
     identity: CertificateIdentity | None = None
     """The identity in the certificate, if it has a Quorate identity URI."""
+
+    @property
+    def verified_name(self) -> str:
+        """The name under which limits apply to this client. It is empty unless the client has proved who it is."""
+        return "" if self.auth_method in _UNVERIFIED_METHODS else self.name or str(self.auth_method)
 
     @property
     def is_observer(self) -> bool:

@@ -24,7 +24,6 @@ from typing import Protocol, TypeAlias
 from quorate.common.security.principal import Principal
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
-from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.request_metrics import RequestMetrics
 
 
@@ -157,8 +156,6 @@ class ServerOptions:
     max_message_bytes: int = 2 << 20
     """A larger request message ends its call with RESOURCE_EXHAUSTED and the same error text as in grpc-go."""
     max_connections: int = 10_000
-    connections: ConnectionShare = field(default_factory=ConnectionShare)
-    """Lowers `max_connections` while file descriptors are scarce."""
     max_streams: int = 1_000
     """Maximum number of concurrent streams per connection."""
     low_water_bytes: int = 64 << 10

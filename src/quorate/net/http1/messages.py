@@ -36,6 +36,14 @@ class Request(msgspec.Struct, frozen=True):
     """A handler calls this to report how much memory it holds for the response. If the total for all clients exceeds
     the limit, the slowest client is disconnected.
     """
+    require_while_open: Callable[[Callable[[], bool]], None] = lambda is_authorized: None
+    """A handler whose response may take long calls this with a function that checks the client's credentials. An
+    HTTP/1.1 server calls that before each chunk and once a second, and disconnects the client if it returns False.
+    """
+
+    @property
+    def peer(self) -> str:
+        return f"{self.client_host}:{self.client_port}"
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -21,6 +20,7 @@ import h11
 
 from quorate.common.runtime.memory import BUFFERS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
 from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_simple_response
 from quorate.net.http1.messages import (
@@ -47,6 +47,7 @@ from quorate.net.server.request_metrics import OperationMetrics
 _log = logging.getLogger(__name__)
 
 TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+AUTHORIZATION_CHECK_INTERVAL_S: Final = 1.0
 RECEIVE_BUFFER_BYTES: Final = 32 << 10
 """Every readable socket is read in each event loop iteration. If thousands of clients upload large bodies at the same
 time, a larger buffer would block the loop for longer than the election timeout.
@@ -71,8 +72,8 @@ class HttpOptions:
     """Whether a client that has shut down its sending side still gets its response. If False, it counts as
     disconnected, as in Go's servers.
     """
-    connections: ConnectionShare = field(default_factory=ConnectionShare)
-    """Lowers `max_connections` while file descriptors are scarce."""
+    connections: ConnectionShare | None = None
+    """Enforces `max_connections`, and lowers it while file descriptors are scarce. None gives the server its own."""
     max_body_bytes_by_path: Mapping[str, int] = field(default_factory=dict)
     """Higher limits for the paths that accept uploads."""
     response_headers: Callable[[Request], tuple[tuple[str, str], ...]] | None = None
@@ -113,12 +114,15 @@ class HttpServer:
         self.input_scheduler = InputScheduler(self.scheduler, memory)
         self.output_budget = memory.for_use(BUFFERS)
         """Tracks the memory held for clients: request bodies and unread responses."""
-        self.connections: OrderedDict[HttpConnection, None] = OrderedDict()
-        """Open connections, starting with the one whose last request is oldest."""
+        self.share = options.connections or ConnectionShare()
+        self.connections: dict[HttpConnection, None] = {}
+        self.authorization_checks: dict[HttpConnection, Callable[[], bool]] = {}
+        """The functions that handlers have passed to `Request.require_while_open`."""
+        self._authorization_timer: asyncio.TimerHandle | None = None
         self.is_stopping = False
         self._handler = handler
         self._sniffer = ProtocolSniffer(
-            self.adopt, self._is_over_capacity, options.request_timeout_s, self.input_scheduler
+            self.adopt, self.share, options.max_connections, options.request_timeout_s, self.input_scheduler
         )
         self.listener = Listener(
             self._sniffer.create_protocol,
@@ -153,41 +157,42 @@ class HttpServer:
                 _log.info("aborting %d connections whose responses did not finish in time", len(self.connections))
         for connection in list(self.connections):
             connection.abort()
-
-    def _is_over_capacity(self) -> bool:
-        """Return whether to evict the oldest connection that has sent nothing yet.
-
-        A single such connection is never evicted, so that it can receive a 503 response.
-        """
-        pending_count = len(self._sniffer.pending)
-        return pending_count > 1 and len(self.connections) + pending_count > self._connection_limit()
-
-    def _connection_limit(self) -> int:
-        return self.options.connections.limit(self.options.max_connections)
+        if self._authorization_timer is not None:
+            self._authorization_timer.cancel()
 
     # --- Called by connections -----------------------------------------------------------------
 
-    def admit(self, connection: HttpConnection) -> bool:
-        """Register a connection, evicting the least recently active idle one if necessary.
-
-        Return False if all are busy.
-        """
-        if len(self.connections) >= self._connection_limit():
-            idle_connection = next((candidate for candidate in self.connections if not candidate.is_responding), None)
-            if idle_connection is None:
-                return False
-            self.unregister(idle_connection)
-            idle_connection.abort()
+    def admit(self, connection: HttpConnection, principal: Principal) -> bool:
+        """Register a connection, evicting another one if necessary. Return False if there is no room for it."""
+        if not self.share.admit(connection, principal, self.options.max_connections):
+            return False
         self.connections[connection] = None
         return True
 
-    def mark_active(self, connection: HttpConnection) -> None:
-        """Record that `connection` has sent a request."""
+    def add_authorization_check(self, connection: HttpConnection, is_authorized: Callable[[], bool]) -> None:
         if connection in self.connections:
-            self.connections.move_to_end(connection)
+            self.authorization_checks[connection] = is_authorized
+            self._schedule_authorization_checks()
+
+    def _schedule_authorization_checks(self) -> None:
+        if self._authorization_timer is None and self.authorization_checks:
+            loop = asyncio.get_running_loop()
+            self._authorization_timer = loop.call_later(AUTHORIZATION_CHECK_INTERVAL_S, self._start_checks)
+
+    def _start_checks(self) -> None:
+        self.scheduler.start(self._check_authorizations(), Priority.FOREGROUND, self)
+
+    def _check_authorizations(self) -> Steps[None]:
+        for connection in list(self.authorization_checks):
+            connection.check_authorization()
+            yield 20
+        self._authorization_timer = None
+        self._schedule_authorization_checks()
 
     def unregister(self, connection: HttpConnection) -> None:
         self.connections.pop(connection, None)
+        self.authorization_checks.pop(connection, None)
+        self.share.remove(connection)
         self.output_budget.update(connection, 0)
         if not self.connections:
             self._all_closed.set()
@@ -247,6 +252,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._principal: Principal = ANONYMOUS
         self._host, self._port = "", 0
+        self.peer = ""
         self._request: h11.Request | None = None
         self._simple_parser = SimpleRequestParser(MAX_HEAD_BYTES)
         self._simple_request = b""
@@ -289,7 +295,8 @@ class HttpConnection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._host, self._port = str(peer[0]), int(peer[1])
-        if not self._server.admit(self):
+        self.peer = f"{self._host}:{self._port}"
+        if not self._server.admit(self, self._principal):
             self._send(TOO_MANY_CONNECTIONS)
             return
         self._set_deadline(self._options.request_timeout_s, self._on_request_timeout)
@@ -365,9 +372,7 @@ class HttpConnection(asyncio.Protocol):
             self._body_bytes = len(body)
             self._report_memory()
         path, _, query = target.partition("?")
-        request = Request(
-            method, path, query, headers, body, self._principal, self._host, self._port, self.set_held_bytes
-        )
+        request = self._new_request(method, path, query, headers, body)
         if self._options.response_headers is not None:
             self._response_headers = self._options.response_headers(request)
         self._respond(request)
@@ -389,10 +394,28 @@ class HttpConnection(asyncio.Protocol):
         """Whether the next request must wait because the current response is unfinished or unread."""
         return self._pending_response is not None or not self._drained.is_set()
 
-    @property
-    def is_responding(self) -> bool:
-        """Whether a response is being produced or the connection is already closing."""
-        return self._pending_response is not None or self._transport is None or self._transport.is_closing()
+    def is_idle(self) -> bool:
+        """Return whether the connection is open, and no response is being produced."""
+        return self._pending_response is None and self._transport is not None and not self._transport.is_closing()
+
+    def evict(self) -> None:
+        self._server.unregister(self)
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _require_while_open(self, is_authorized: Callable[[], bool]) -> None:
+        self._server.add_authorization_check(self, is_authorized)
+
+    def check_authorization(self) -> None:
+        """Disconnect the client if it has lost the permission for the response that it is receiving."""
+        checks = self._server.authorization_checks
+        if (is_authorized := checks.get(self)) is None or self._transport is None:
+            return
+        if self._pending_response is None and not self._transport.get_write_buffer_size():
+            del checks[self]
+        elif not is_authorized():
+            _log.info("closing %s: its credentials no longer permit its request", self.peer)
+            self.evict()
 
     def close_if_idle(self) -> None:
         """Close the connection for a server shutdown, unless a response is pending. Buffered output is still sent."""
@@ -484,7 +507,8 @@ class HttpConnection(asyncio.Protocol):
     def _respond(self, request: Request) -> None:
         """Call the handler, and send its response now or arrange to send it when it is ready."""
         self._clear_deadline()
-        self._server.mark_active(self)
+        self._server.share.mark_active(self)
+        self._server.authorization_checks.pop(self, None)
         if self._options.find_operation is not None:
             self._operation = self._options.find_operation(request)
         response = self._server.handle(request)
@@ -540,6 +564,7 @@ class HttpConnection(asyncio.Protocol):
             self._write(self._encode_head(HTTPStatus.OK, stream.content_type, stream.headers))
             if self._wants_body():
                 async for chunk in stream.chunks:
+                    self.check_authorization()
                     if chunk:
                         self._write(self._h11.send(h11.Data(data=chunk)))
                     async with asyncio.timeout(self._options.drain_timeout_s):
@@ -723,4 +748,18 @@ class HttpConnection(asyncio.Protocol):
         method, body = event.method.decode("ascii"), b"".join(self._body_chunks)
         self._body_chunks.clear()
         path, _, query = event.target.decode("ascii").partition("?")
-        return Request(method, path, query, headers, body, self._principal, self._host, self._port, self.set_held_bytes)
+        return self._new_request(method, path, query, headers, body)
+
+    def _new_request(self, method: str, path: str, query: str, headers: Mapping[str, str], body: bytes) -> Request:
+        return Request(
+            method,
+            path,
+            query,
+            headers,
+            body,
+            self._principal,
+            self._host,
+            self._port,
+            self.set_held_bytes,
+            self._require_while_open,
+        )

@@ -10,12 +10,18 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
+from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.input_scheduler import InputScheduler
 
 HTTP2_PREFIX: Final = b"PRI"
 """The HTTP/2 connection preface starts with these bytes, and no supported HTTP/1.1 request does."""
 MAX_PENDING_CONNECTIONS: Final = 1_000
-"""Above this number the oldest connection is dropped, so that idle connections cannot lock out other clients."""
+"""Above this number, the oldest connection of the host with the most is dropped, so that idle connections cannot lock
+out other clients.
+"""
+MIN_PENDING_CONNECTIONS: Final = 16
+"""This many connections may wait even while the listener is full, because they may be entitled to evict others."""
 FIRST_READ_BYTES: Final = 4 << 10
 """Size of the first read. The event loop would otherwise read up to 256 KB, which takes 0.2 ms."""
 
@@ -26,38 +32,47 @@ class ProtocolSniffer:
     def __init__(
         self,
         on_detected: Callable[[asyncio.Transport, bytes], None],
-        is_over_capacity: Callable[[], bool],
+        share: ConnectionShare,
+        max_connections: int,
         timeout_s: float,
         input_scheduler: InputScheduler,
+        on_dropped: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the sniffer.
 
         Args:
             on_detected: Takes over a connection, given its transport and the bytes read so far.
-            is_over_capacity: Returns whether a pending connection must be dropped.
+            share: The listener's other connections.
+            max_connections: The listener's configured limit.
             timeout_s: Seconds to wait for a connection's first bytes.
             input_scheduler: Schedules the processing of those bytes.
+            on_dropped: Called when a connection is dropped to make room.
         """
         self.on_detected = on_detected
         self.timeout_s = timeout_s
         self.input_scheduler = input_scheduler
         self.buffer = bytearray(FIRST_READ_BYTES)
         """All connections share this read buffer, because its content is copied immediately."""
-        self.pending: dict[_PendingConnection, None] = {}
-        """Connections whose protocol is still unknown, oldest first."""
-        self._is_over_capacity = is_over_capacity
+        self.pending: FairShare[_PendingConnection] = FairShare()
+        """Connections whose protocol is still unknown."""
+        self._share = share
+        self._max_connections = max_connections
+        self._on_dropped = on_dropped
 
     def create_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a new connection. Pass this method to `loop.create_server`."""
         return cast(asyncio.Protocol, _PendingConnection(self))
 
-    def register(self, connection: _PendingConnection) -> None:
-        self.pending[connection] = None
-        if len(self.pending) > MAX_PENDING_CONNECTIONS or self._is_over_capacity():
-            next(iter(self.pending)).drop()
+    def register(self, connection: _PendingConnection, host: str) -> None:
+        self.pending.add(connection, ClientId("", host))
+        limit = self._share.limit(self._max_connections)
+        max_pending = min(MAX_PENDING_CONNECTIONS, limit, max(MIN_PENDING_CONNECTIONS, limit - self._share.count()))
+        if len(self.pending) > max_pending and (victim := self.pending.oldest_anonymous()) is not None:
+            self._on_dropped()
+            victim.drop()
 
     def close(self) -> None:
-        for connection in list(self.pending):
+        for connection in list(self.pending.holders()):
             connection.drop()
 
 
@@ -80,7 +95,7 @@ class _PendingConnection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._timeout_timer = asyncio.get_running_loop().call_later(self._sniffer.timeout_s, self.drop)
-        self._sniffer.register(self)
+        self._sniffer.register(self, host_of(transport.get_extra_info("peername")))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._unregister()
@@ -119,5 +134,5 @@ class _PendingConnection(asyncio.BufferedProtocol):
 
     def _unregister(self) -> None:
         self._timeout_timer.cancel()
-        self._sniffer.pending.pop(self, None)
+        self._sniffer.pending.remove(self)
         self._sniffer.input_scheduler.remove(self)

@@ -17,6 +17,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
@@ -24,8 +25,8 @@ from quorate.net.tls.credentials import TlsCredentials
 _log = logging.getLogger(__name__)
 
 MAX_PENDING_HANDSHAKES: Final = 1_000
-"""Above this number of handshakes per listener, the oldest is dropped. Idle connections thus cannot lock out real
-clients, which finish in a few round trips.
+"""Above this number of handshakes per listener, the oldest of the host with the most is dropped. Idle connections thus
+cannot lock out real clients, which finish in a few round trips.
 """
 _READ_BYTES: Final = 256 << 10
 _HANDSHAKE_RECORD_TYPE: Final = b"\x16"
@@ -60,8 +61,8 @@ class TlsAcceptor:
         self.input_scheduler = input_scheduler
         self.protocol_factory = protocol_factory
         self.handshake_timeout_s = handshake_timeout_s
-        self.pending_handshakes: dict[_TlsProtocol, None] = {}
-        """Connections whose handshake is incomplete, oldest first."""
+        self.pending_handshakes: FairShare[_TlsProtocol] = FairShare()
+        """Connections whose handshake is incomplete."""
         self.client_certificates: dict[_TlsProtocol, bytes] = {}
         """The certificate (DER) of each connection that authenticated with one."""
         self.log_throttle = RejectionLogThrottle()
@@ -71,9 +72,10 @@ class TlsAcceptor:
         return _TlsProtocol(self)
 
     def register(self, tls_protocol: _TlsProtocol) -> None:
-        self.pending_handshakes[tls_protocol] = None
-        if len(self.pending_handshakes) > MAX_PENDING_HANDSHAKES:
-            next(iter(self.pending_handshakes)).reject("too many TLS handshakes are in progress")
+        pending = self.pending_handshakes
+        pending.add(tls_protocol, ClientId("", host_of(tls_protocol.peer_address())))
+        if len(pending) > MAX_PENDING_HANDSHAKES and (victim := pending.oldest_anonymous()) is not None:
+            victim.reject("too many TLS handshakes are in progress")
 
     def _close_untrusted(self) -> None:
         """Close the connections whose certificates are not trusted after a change of credentials."""
@@ -95,7 +97,7 @@ class TlsAcceptor:
         """Abort all pending handshakes and stop watching the credentials."""
         self.credentials.change_callbacks.pop(self._close_untrusted, None)
         self.credentials.revocation_callbacks.pop(self._close_revoked, None)
-        for tls_protocol in list(self.pending_handshakes):
+        for tls_protocol in list(self.pending_handshakes.holders()):
             tls_protocol.abort()
 
 
@@ -282,7 +284,7 @@ class _TlsProtocol(asyncio.Protocol):
 
     def _end_handshake_phase(self) -> None:
         self._handshake_timer.cancel()
-        self._acceptor.pending_handshakes.pop(self, None)
+        self._acceptor.pending_handshakes.remove(self)
 
 
 class _PlaintextTransport(asyncio.Transport):

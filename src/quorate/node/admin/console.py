@@ -18,13 +18,15 @@ A change responds with {"done": ..., "problem": ...}. Status 503 means that its 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.runtime.fair_share import ClientId, FairShare
 from quorate.common.security.principal import ANONYMOUS
 from quorate.net.http1.messages import (
     BadRequestError,
@@ -36,6 +38,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.strict_input import NoFields, parse_body, read_json_object, read_query
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.node.admin.status_stream import MAX_SUBSCRIBERS, StatusStream
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.audit_log import AuditLog
@@ -122,6 +125,7 @@ class Console:
         node_info: Mapping[str, Any],
         now_ms: Callable[[], int],
         audit: AuditLog | None,
+        connections: ConnectionShare,
     ) -> None:
         """Create the handlers. `node_info` is sent to each browser in the first event of its status stream."""
         self._authorizer = authorizer
@@ -131,6 +135,9 @@ class Console:
         self._node_info = node_info
         self._now_ms = now_ms
         self._audit = audit
+        self._connections = connections
+        self._subscribers: FairShare[str] = FairShare()
+        """The address of each open status stream."""
         self._static_files = load_page("console")
         self._cache: dict[tuple[str, ...], tuple[int, int, Response]] = {}
         """Cached responses by query: the expiry time, the log index that the response reflects, and the response."""
@@ -168,8 +175,12 @@ class Console:
                     )
                 }
             )
-        if self._status_stream.subscriber_count >= MAX_SUBSCRIBERS:
-            return text_response("too many console pages are open\n", HTTPStatus.SERVICE_UNAVAILABLE)
+        client, peer = ClientId(caller.principal.verified_name, request.client_host), request.peer
+        if len(self._subscribers) >= MAX_SUBSCRIBERS:
+            if (victim := self._subscribers.find_victim(client)) is None:
+                return text_response("too many console pages are open\n", HTTPStatus.SERVICE_UNAVAILABLE)
+            self._subscribers.remove(victim)
+            self._connections.evict(victim)
         # The browser opens the stream with its read-only key, so look up the user's full permission.
         session = self._authorizer.browser_sessions.authenticate(
             session_cookie(request), request.headers.get(SESSION_KEY_HEADER, "")
@@ -178,7 +189,16 @@ class Console:
             caller.permission if session is None else max(caller.permission, ROLE_PERMISSIONS[session.kind])
         )
         user_info = {"user": caller.principal.name, "may_change": max_permission >= Permission.WRITE}
-        return StreamingResponse("text/event-stream", self._status_stream.subscribe({**self._node_info, **user_info}))
+        return StreamingResponse("text/event-stream", self._stream_status(peer, client, user_info))
+
+    async def _stream_status(self, peer: str, client: ClientId, user_info: Mapping[str, Any]) -> AsyncIterator[bytes]:
+        self._subscribers.add(peer, client)
+        try:
+            async with contextlib.aclosing(self._status_stream.subscribe({**self._node_info, **user_info})) as events:
+                async for event in events:
+                    yield event
+        finally:
+            self._subscribers.remove(peer)
 
     # --- login -------------------------------------------------------------------------------
 

@@ -10,13 +10,15 @@ routes:
     GET /          the web console (see `console`)
 
 A handler takes a POST's JSON body, a GET's query parameters, or None, and returns a response, an awaitable of one, or a
-stream. Requests are authorized before the handler runs (see `node.security.authorizer`). Denied requests and operator
+stream. Requests are authorized before the handler runs, and again until the response has ended (see
+`node.security.authorizer`). Denied requests and operator
 actions are recorded in the audit log. Admin clients need only one request per connection, so the connection closes
 after each response.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from types import MappingProxyType
@@ -39,6 +41,7 @@ from quorate.net.http1.messages import (
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import read_json_object, read_query
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.wire.admin import MemberList, NodeStatus
 from quorate.node.admin import health
 from quorate.node.admin.console import Console
@@ -146,7 +149,10 @@ class AdminRouter:
         authorizer: Authorizer,
         audit: AuditLog | None = None,
         console: Console | None = None,
+        connections: ConnectionShare | None = None,
     ) -> None:
+        self.connections: Final = connections or ConnectionShare()
+        self.connections.has_authentication = lambda: not authorizer.is_open
         self._routes = routes
         self._authorizer = authorizer
         self._audit = audit
@@ -175,6 +181,9 @@ class AdminRouter:
                     "admin", caller.principal, request.client_host, f"{request.method} {path}", reason
                 )
             return rejection
+        self.connections.identify(request.peer, caller.principal.verified_name)
+        required = Permission.WRITE if needs_operator else Permission.READ
+        request.require_while_open(lambda: self._authorizer.authenticate(request).permission >= required)
         if (
             self._console is not None
             and (console_response := self._console.handle_authenticated(request, caller)) is not None
@@ -254,4 +263,5 @@ class AdminListener(HttpServer):
     def __init__(
         self, router: AdminRouter, scheduler: Scheduler | None = None, memory: MemoryBudget | None = None
     ) -> None:
-        super().__init__(router.handle, HTTP_OPTIONS, scheduler, memory)
+        options = dataclasses.replace(HTTP_OPTIONS, connections=router.connections)
+        super().__init__(router.handle, options, scheduler, memory)

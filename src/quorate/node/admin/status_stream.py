@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -77,7 +77,7 @@ class StatusStream:
 
     # --- subscribers -------------------------------------------------------------------------
 
-    async def subscribe(self, hello: Mapping[str, Any]) -> AsyncIterator[bytes]:
+    async def subscribe(self, hello: Mapping[str, Any]) -> AsyncGenerator[bytes, None]:
         """Yield the encoded server-sent events for one browser, starting with `hello`."""
         self.subscriber_count += 1
         self._last_subscriber_id += 1

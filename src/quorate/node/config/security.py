@@ -89,7 +89,7 @@ class AdminConfig:
 class AuditConfig:
     """The `[audit]` section: where the audit log is written and which client requests it records.
 
-    Denied requests and administrative actions are always recorded.
+    Administrative actions are always recorded, and so are denied requests, within a limit for each client.
     """
 
     file: Path | None = path_setting("file")

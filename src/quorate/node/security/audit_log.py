@@ -1,8 +1,13 @@
 """Writes who made each request and its outcome as JSON lines from a thread, dropping records instead of blocking.
 
 It never contains values or secrets. A thread writes the file, and records are dropped if it falls behind, so requests
-never wait for it. Denials are rate-limited to one per second after a burst of 1,000, so that unauthenticated clients
-cannot push older records out of the rotated files. The next record states how many were dropped before it.
+never wait for it. The next record states how many were dropped before it.
+
+Three rules keep a client without permissions from erasing or suppressing other records:
+
+- Every record is truncated to a fixed size.
+- Denials are limited per client (`_DenialBudget`).
+- A file that consists mostly of failed requests does not push the older files out (`_rotate`).
 """
 
 from __future__ import annotations
@@ -17,8 +22,9 @@ from typing import Final
 
 import msgspec
 
-from quorate.common.runtime.token_bucket import TokenBucket
+from quorate.common.runtime.fair_share import ClientId, host_of
 from quorate.common.security.principal import ANONYMOUS, Principal
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.node.config.config import NodeConfig
 
 _log = logging.getLogger(__name__)
@@ -31,8 +37,24 @@ MAX_ROTATED_FILES: Final = 4
 FLUSH_DELAY_S: Final = 0.05
 MAX_PENDING_RECORDS: Final = 20_000
 """The maximum number of unwritten records. Further records are dropped."""
-DENIAL_BURST: Final = 1_000
-DENIALS_PER_SECOND: Final = 1
+FAILURES_SUFFIX: Final = "failures"
+"""`audit.log.failures` is the last full file that consisted mostly of failed requests."""
+
+MAX_FIELD_CHARS: Final = 12_000
+"""A longer user name, operation, outcome or list of keys is truncated."""
+MAX_DENIAL_FIELD_CHARS: Final = 400
+ELLIPSIS: Final = "..."
+
+DENIAL_WINDOW_S: Final = 600.0
+"""The following limits on denials apply to each period of this length."""
+DENIAL_BYTES_PER_CLIENT: Final = 128 << 10
+DENIAL_FLOOD_BYTES: Final = 1 << 20
+"""Beyond this total, details are omitted, and the limit of an anonymous client is `FLOOD_BYTES_PER_CLIENT`."""
+FLOOD_BYTES_PER_CLIENT: Final = 512
+MAX_DENIAL_BYTES: Final = 4 << 20
+"""Beyond this total, which takes thousands of addresses, all anonymous clients are over their limit."""
+SAMPLE_INTERVAL_S: Final = 1.0
+"""One of the denials over the limit is recorded in each interval, and carries the count of the others."""
 
 
 class AuditRecord(msgspec.Struct, omit_defaults=True):
@@ -57,6 +79,33 @@ class AuditRecord(msgspec.Struct, omit_defaults=True):
     """The number of records that were dropped before this one."""
 
 
+class _DenialBudget:
+    """Counts the bytes of denial records that each client of each listener has caused in the current period."""
+
+    def __init__(self) -> None:
+        self._bytes_by_client: dict[tuple[str, ClientId], int] = {}
+        self._total_bytes = 0
+        self._ends_s = 0.0
+
+    @property
+    def is_flooded(self) -> bool:
+        return self._total_bytes >= DENIAL_FLOOD_BYTES
+
+    def used_bytes(self, listener: str, client: ClientId, now_s: float) -> int:
+        if now_s >= self._ends_s:
+            self._bytes_by_client, self._total_bytes, self._ends_s = {}, 0, now_s + DENIAL_WINDOW_S
+        return self._bytes_by_client.get((listener, client), 0)
+
+    def limit_bytes(self, client: ClientId) -> int:
+        if client.user or not self.is_flooded:
+            return DENIAL_BYTES_PER_CLIENT
+        return FLOOD_BYTES_PER_CLIENT if self._total_bytes < MAX_DENIAL_BYTES else 0
+
+    def charge(self, listener: str, client: ClientId, size_bytes: int) -> None:
+        self._bytes_by_client[listener, client] = self._bytes_by_client.get((listener, client), 0) + size_bytes
+        self._total_bytes += size_bytes
+
+
 class AuditLog:
     """Appends records of who made each request to a rotating file from a thread, dropping them on overload."""
 
@@ -72,7 +121,12 @@ class AuditLog:
         self._flush_timer: asyncio.TimerHandle | None = None
         self._write_future: asyncio.Future[None] | None = None
         self._has_failed = False
-        self._denial_budget = TokenBucket(DENIAL_BURST, DENIALS_PER_SECOND)
+        self.listeners: dict[str, ConnectionShare] = {}
+        """The connections of each service, which know whether its clients authenticate."""
+        self._denial_budget = _DenialBudget()
+        self._sample: tuple[int, AuditRecord] | None = None
+        """The last denial over the limit from the client that has used the least, and that client's bytes."""
+        self._sample_timer: asyncio.TimerHandle | None = None
         if config.audit.file is not None:
             try:
                 os.close(_open_for_append(self._path))
@@ -82,24 +136,35 @@ class AuditLog:
     def record(
         self, listener: str, principal: Principal, remote_address: str, operation: str, details: object, outcome: str
     ) -> None:
-        """Queue a record for writing, or drop it if too many are pending."""
+        """Queue a record for writing. An anonymous client's failure counts as a denial if it could have logged in."""
+        if outcome != "ok" and not principal.verified_name:
+            connections = self.listeners.get(listener)
+            if connections is not None and connections.has_authentication():
+                self.record_denial(listener, principal, remote_address, operation, outcome, details)
+                return
+        record = self._make_record(listener, principal, remote_address, operation, outcome, MAX_FIELD_CHARS)
+        record.details = _truncate(details, MAX_FIELD_CHARS)[0]
+        self._enqueue(record)
+
+    def _make_record(
+        self, listener: str, principal: Principal, remote_address: str, operation: str, outcome: str, max_chars: int
+    ) -> AuditRecord:
+        return AuditRecord(
+            self._wall_ms(),
+            listener,
+            _shorten(principal.name, max_chars),
+            principal.auth_method,
+            remote_address,
+            _shorten(operation, max_chars),
+            outcome=_shorten(outcome, max_chars),
+        )
+
+    def _enqueue(self, record: AuditRecord) -> None:
         if len(self._pending) >= MAX_PENDING_RECORDS:
             self._dropped += 1
             return
-        dropped, self._dropped = self._dropped, 0
-        self._pending.append(
-            AuditRecord(
-                self._wall_ms(),
-                listener,
-                principal.name,
-                principal.auth_method,
-                remote_address,
-                operation,
-                details,
-                outcome,
-                dropped,
-            )
-        )
+        record.dropped, self._dropped = self._dropped, 0
+        self._pending.append(record)
         self._schedule_flush()
 
     def record_denial(
@@ -111,13 +176,29 @@ class AuditLog:
         reason: str,
         details: object = None,
     ) -> None:
-        """Record a request that failed authentication or authorization, subject to the rate limit."""
-        self._denial_budget.refill(self._loop.time())
-        if self._denial_budget.tokens < 1:
-            self._dropped += 1
+        """Record a request that failed authentication or authorization, unless its client is over its limit."""
+        budget, user = self._denial_budget, principal.verified_name
+        host = remote_address if listener == "admin" else host_of(remote_address)  # The admin API reports no port.
+        client = ClientId(user, "" if user else host)
+        record = self._make_record(listener, principal, remote_address, operation, reason, MAX_DENIAL_FIELD_CHARS)
+        used_bytes = budget.used_bytes(listener, client, self._loop.time())
+        if used_bytes < budget.limit_bytes(client):
+            if user or not budget.is_flooded:
+                record.details = _truncate(details, MAX_DENIAL_FIELD_CHARS)[0]
+            budget.charge(listener, client, len(msgspec.json.encode(record)))
+            self._enqueue(record)
             return
-        self._denial_budget.consume()
-        self.record(listener, principal, remote_address, operation, details, reason)
+        if self._sample is None:
+            self._sample_timer = self._loop.call_later(SAMPLE_INTERVAL_S, self._enqueue_sample)
+        else:
+            self._dropped += 1
+        if self._sample is None or used_bytes <= self._sample[0]:
+            self._sample = used_bytes, record
+
+    def _enqueue_sample(self) -> None:
+        if self._sample is not None:
+            (_, record), self._sample = self._sample, None
+            self._enqueue(record)
 
     def record_rejected_connection(self, listener: str, address: object, reason: str) -> None:
         """Record a connection that was rejected because it had no acceptable certificate."""
@@ -147,6 +228,9 @@ class AuditLog:
 
     async def close(self) -> None:
         """Flush all pending records."""
+        if self._sample_timer is not None:
+            self._sample_timer.cancel()
+        self._enqueue_sample()
         while self._write_future is not None or self._pending:
             if self._write_future is None:
                 if self._flush_timer is not None:
@@ -155,6 +239,29 @@ class AuditLog:
             assert self._write_future is not None
             await asyncio.wait([self._write_future])
             await asyncio.sleep(0)  # let `_on_written` run
+
+
+def _shorten(text: str, max_chars: int) -> str:
+    return text if len(text) <= max_chars else text[: max(0, max_chars)] + ELLIPSIS
+
+
+def _truncate(details: object, max_chars: int) -> tuple[object, int]:
+    """Return JSON data truncated to about `max_chars` characters, and the size of the result."""
+    if isinstance(details, str):
+        return (text := _shorten(details, max_chars)), len(text) + 3
+    if not isinstance(details, dict | list | tuple):
+        return details, 5
+    items: list[tuple[str, object]] = []
+    size = 3
+    for name, item in details.items() if isinstance(details, dict) else (("", item) for item in details):
+        if size >= max_chars:
+            items.append((ELLIPSIS, ELLIPSIS))
+            break
+        short_name = _shorten(str(name), max_chars - size)
+        short_item, item_size = _truncate(item, max_chars - size - len(short_name))
+        items.append((short_name, short_item))
+        size += len(short_name) + item_size
+    return dict(items) if isinstance(details, dict) else [item for _, item in items], size
 
 
 def _append(path: Path, entries: Sequence[AuditRecord]) -> None:
@@ -167,12 +274,42 @@ def _append(path: Path, entries: Sequence[AuditRecord]) -> None:
             formatted_s, timestamp = time_s, datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%S")
         entry.time = f"{timestamp}.{milliseconds:03}Z"
     if path.exists() and path.stat().st_size > MAX_FILE_BYTES:
-        for number in range(MAX_ROTATED_FILES, 0, -1):
-            older = _rotated_path(path, number - 1)
-            if older.exists():
-                older.replace(_rotated_path(path, number))
+        _rotate(path)
     with open(_open_for_append(path), "ab") as file:
         file.write(msgspec.json.Encoder().encode_lines(entries))
+
+
+def _rotate(path: Path) -> None:
+    """Move a full file out of the way.
+
+    Any client can cause failed requests. A file that consists mostly of them is therefore set aside, and only its other
+    records join the numbered files. A flood thus never costs the record of a request that took effect.
+    """
+    with path.open("rb") as file:
+        kept = b"".join(line for line in file if _may_have_taken_effect(line))
+    if 2 * len(kept) >= path.stat().st_size:
+        _shift_files(path, 0)
+        return
+    previous = _rotated_path(path, 1)
+    if kept:
+        if previous.exists() and previous.stat().st_size + len(kept) > 2 * MAX_FILE_BYTES:
+            _shift_files(path, 1)
+        with open(_open_for_append(previous), "ab") as file:
+            file.write(kept)
+    path.replace(path.with_name(f"{path.name}.{FAILURES_SUFFIX}"))
+
+
+def _may_have_taken_effect(line: bytes) -> bool:
+    # A client cannot forge these patterns, because JSON escapes the quotes within a string.
+    return b'"outcome":"ok"' in line or (b'"outcome":"unknown' in line and b'"auth_method":"none"' not in line)
+
+
+def _shift_files(path: Path, first_number: int) -> None:
+    """Increase the number of each file from `first_number` on, which replaces the oldest file."""
+    for number in range(MAX_ROTATED_FILES, first_number, -1):
+        older = _rotated_path(path, number - 1)
+        if older.exists():
+            older.replace(_rotated_path(path, number))
 
 
 def _rotated_path(path: Path, number: int) -> Path:

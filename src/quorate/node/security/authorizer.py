@@ -86,7 +86,7 @@ class Authorizer:
         }
         """The users of the services that authenticate their clients with SASL."""
         self._cluster = config.cluster
-        self._is_open = not self._tokens and (tls is None or tls.ca is None)
+        self.is_open = not self._tokens and (tls is None or tls.ca is None)
         """True if no authentication is configured, so that every caller is an operator. Such a listener is open to
         other machines only if it is listed in `insecure`.
         """
@@ -142,7 +142,7 @@ class Authorizer:
         return caller
 
     def _certificate_permission(self, principal: Principal) -> Permission:
-        if self._is_open:
+        if self.is_open:
             return Permission.WRITE
         holder = principal.identity
         return (
@@ -156,7 +156,7 @@ class Authorizer:
         both listeners, because a separate client CA could issue operator certificates at will.
         """
         client_ca = self._client_cas.get(service)
-        return self._is_open or (
+        return self.is_open or (
             client_ca is not None
             and client_ca == self._admin_ca
             and self._certificate_permission(principal) is Permission.WRITE

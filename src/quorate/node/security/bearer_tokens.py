@@ -29,7 +29,7 @@ class CredentialFile(ABC):
         self._path = path
         self._setting = setting
         self._last_error = ""
-        self._entries = self._read()
+        self._set_entries(self._read())
 
     def refresh(self) -> str:
         """Reload the file, and return the error or an empty string.
@@ -38,10 +38,10 @@ class CredentialFile(ABC):
         """
         error_message = ""
         try:
-            self._entries = self._read()
+            self._set_entries(self._read())
         except OSError as error:
             error_message = str(error)
-            self._entries = []
+            self._set_entries([])
         if error_message and error_message != self._last_error:
             _log.error("rejecting all entries of this file: %s", error_message)
         self._last_error = error_message
@@ -54,6 +54,10 @@ class CredentialFile(ABC):
             raise OSError(f"{self._setting}: {self._path} cannot be read: {error.strerror}") from error
         check_file_permissions(self._setting, self._path)
         return list(self._parse(content))
+
+    @abstractmethod
+    def _set_entries(self, entries: list[tuple[str, bytes]]) -> None:
+        """Replace the names and their secrets."""
 
     @abstractmethod
     def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
@@ -70,6 +74,9 @@ class TokenFile(CredentialFile):
         """
         self._default_name = default_name
         super().__init__(setting, path)
+
+    def _set_entries(self, entries: list[tuple[str, bytes]]) -> None:
+        self._entries = entries
 
     def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
         owners: dict[bytes, str] = {}

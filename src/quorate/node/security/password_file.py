@@ -24,8 +24,11 @@ class PasswordFile(CredentialFile):
 
     def find_password(self, user: str) -> str | None:
         """Return a user's password, or None for an unknown user. As in Java, a JAAS file's last entry applies."""
-        passwords = [password for name, password in self._entries if name == user]
-        return passwords[-1].decode() if passwords else None
+        password = self._passwords.get(user)
+        return None if password is None else password.decode()
+
+    def _set_entries(self, entries: list[tuple[str, bytes]]) -> None:
+        self._passwords = dict(entries)
 
     def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
         try:

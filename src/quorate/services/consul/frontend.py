@@ -59,7 +59,7 @@ class ConsulFrontend:
             find_operation=self.router.find_operation,
         )
         self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)
-        config.connections.count_connections = lambda: len(self.server.connections)
+        config.connections.has_authentication = lambda: bool(access_control.mode)
         self._watched_prefixes = tuple(prefix for each in self._components for prefix in each.watched_prefixes)
         self._changed_keys: dict[bytes, None] = {}
         """The watched rows that have changed since the last `on_rows_changed`."""

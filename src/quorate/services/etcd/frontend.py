@@ -16,6 +16,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from quorate.common.runtime.memory import WATCHES
 from quorate.common.runtime.scheduler import Priority, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.consensus.api.replica import Leadership, NodeId
@@ -83,12 +84,14 @@ class EtcdFrontend:
         self._options = options
         config.quota.measure = lambda: store.size_bytes
         self._flush_scheduled = False
+        self._checked_auth_changes = store.auth_store.change_count
+        """The auth store's change count when the permissions of open streams were last checked."""
         self._compactor = Worker(config.scheduler, Priority.BACKGROUND, self._compact)
         cluster_id, node_id = config.cluster_id, group.node_id
         self._header = HeaderWriter(etcd_cluster_id(cluster_id), etcd_member_id(cluster_id, node_id))
         self._header.set_term(group.leadership.term)
         self._tokens = tokens
-        self._authenticator = Authenticator(store, tokens, group.now_ms())
+        self._authenticator = Authenticator(store, tokens, group.now_ms(), config.connections.identify)
         assert config.cluster is not None
         self._auth_interceptor = AuthInterceptor(self._authenticator, group, config.cluster)
         self._passwords = PasswordHasher(options.bcrypt_cost, group.random)
@@ -151,7 +154,9 @@ class EtcdFrontend:
             group, ETCD_VERSION, self._maintenance.active_alarms, self._probe_read, self._metrics.render
         )
         self._server = self._metrics.server = self._build_server(methods, endpoints)
-        config.connections.count_connections = self._server.connection_count
+        config.connections.has_authentication = lambda: store.auth_store.enabled
+        watch_memory = config.memory.for_use(WATCHES)
+        watch_memory.client_of, watch_memory.evict = config.connections.client_at, config.connections.evict
 
     def _build_server(self, methods: Mapping[str, Method], endpoints: HttpEndpoints) -> GrpcServer:
         config, options = self._config, self._options
@@ -179,7 +184,6 @@ class EtcdFrontend:
             ServerOptions(
                 max_message_bytes=max_message_bytes,
                 max_connections=config.limits.max_connections,
-                connections=config.connections,
                 max_streams=MAX_STREAMS,
                 max_unread_bytes=config.limits.max_output_buffer_bytes,
                 drain_timeout_s=DRAIN_TIMEOUT_S,
@@ -236,7 +240,13 @@ class EtcdFrontend:
                 for path, open_stream in streaming.items()
             },
         }
-        methods = with_audit(methods, self._config.audit, self._authenticator.principal, auth_interceptor.principal)
+        methods = with_audit(
+            methods,
+            self._config.audit,
+            self._authenticator.principal,
+            auth_interceptor.principal,
+            self._authenticator.watch_denial,
+        )
         methods = limit_txn_size(methods, self._options.max_txn_ops)
         elections = LockElectionServer(methods).methods()
         methods = {
@@ -324,9 +334,17 @@ class EtcdFrontend:
     def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
         if waiters is not None:
             self._write_queue.on_applied(results, waiters)
+        if self._checked_auth_changes != self._store.auth_store.change_count:
+            self._recheck_streams()
         self._watch_manager.on_applied()
         self.lessor.on_applied()
         self._revision_times.record(self._store.revision, self._store.time_ms)
+
+    def _recheck_streams(self) -> None:
+        """End the watches and streams that have lost their permission, before they receive any further event."""
+        self._checked_auth_changes = self._store.auth_store.change_count
+        self._watch_manager.recheck_permissions()
+        self._auth_interceptor.end_revoked_streams()
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         self._write_queue.on_rejected(waiters, reason)
@@ -335,6 +353,7 @@ class EtcdFrontend:
         self._write_queue.on_outcome_unknown(waiters)
 
     def on_restored(self) -> None:
+        self._recheck_streams()
         self._watch_manager.on_restored()
         self.lessor.on_restored()
         self._revision_times.reset(self._store.revision)

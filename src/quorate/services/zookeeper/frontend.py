@@ -147,6 +147,7 @@ class ZooKeeperFrontend:
         if self._publisher is not None:
             self._publisher.tick(now_ms)
         self.connections.abort_overdue(now_ms)
+        self.connections.abort_revoked(now_ms)
         self.sessions.check_limits(now_ms)
         self.read_only.tick(now_ms)
 

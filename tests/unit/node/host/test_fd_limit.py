@@ -11,12 +11,14 @@ from typing import Any
 
 import pytest
 
+from quorate.common.security.principal import ANONYMOUS
 from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig
 from quorate.node.config.security import TlsConfig
 from quorate.node.host.fd_limit import FdLimit, max_connections_for
 from quorate.services.registry import SERVICES
+from tests.support.net.fake_connection import FakeConnection
 
 CONFIG = NodeConfig(
     "paris",
@@ -98,10 +100,12 @@ def test_service_that_starts_later_gets_only_free_descriptors() -> None:
     budget = ConnectionBudget(lambda names: 100)
     first = budget.add("first")
     assert first.limit(1_000) == 100
-    first.count_connections = lambda: 90
+    connections = [FakeConnection(f"10.0.0.1:{port}") for port in range(90)]
+    assert all(first.admit(connection, ANONYMOUS, 1_000) for connection in connections)
     second = budget.add("second")
     assert (first.limit(1_000), second.limit(1_000)) == (50, 10)
-    first.count_connections = lambda: 20
+    for connection in connections[20:]:
+        first.remove(connection)
     assert (first.limit(1_000), second.limit(1_000), second.limit(30)) == (50, 50, 30)
     budget.remove("second")
     assert first.limit(1_000) == 100

@@ -356,18 +356,35 @@ def test_audit_log_records_denials_and_changes(token_config: NodeConfig) -> None
     ]
 
 
-def test_denials_are_rate_limited_without_dropping_other_records(tmp_path: Path) -> None:
-    settings = config(tmp_path, audit={"file": "a.log"})
+@pytest.mark.parametrize("host_count", [1, 1_000, 20_000])
+def test_flood_of_denials_is_bounded_and_counted_and_hides_no_other_record(tmp_path: Path, host_count: int) -> None:
+    def flood(log: AuditLog) -> None:
+        for number in range(20_000):
+            log.record_denial("etcd", ANONYMOUS, f"host-{number % host_count}:1", "x" * 999, "no", ["k" * 999] * 99)
+        log.record_denial("etcd", Principal("bob", AuthMethod.TOKEN), "host-0:1", "user", "no")
+        log.record_denial("etcd", ANONYMOUS, "other:1", "anonymous", "no")
+        log.record("admin", ANONYMOUS, "host-0", "change", CHANGE, "ok")
+
+    run_with_audit_log(config(tmp_path, audit={"file": "a.log"}), flood)
+    written = read_records(tmp_path / "a.log")
+    assert (tmp_path / "a.log").stat().st_size < 1.1 * audit_log.MAX_DENIAL_BYTES
+    assert {"user", "anonymous", "change"} <= {record["operation"] for record in written}
+    assert sum(1 + record.get("dropped", 0) for record in written) == 20_003
+
+
+def test_failed_requests_never_rotate_other_records_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_log, "MAX_FILE_BYTES", 2_000)
+    rounds = 2 * audit_log.MAX_ROTATED_FILES
 
     def flood(log: AuditLog) -> None:
-        for _ in range(audit_log.DENIAL_BURST + 500):
-            log.record_denial("admin", ANONYMOUS, "10.0.0.9", "GET /", "unauthorized")
-        log.record("admin", ANONYMOUS, "10.0.0.1", "POST /members", CHANGE, "ok")
+        log.record("admin", ANONYMOUS, "10.0.0.1", "GET /backup", None, "ok")
+        for _ in range(20):
+            log.record("etcd", ANONYMOUS, "10.0.0.9:1", "KV/Put", '"outcome":"ok"', "failed")
 
-    run_with_audit_log(settings, flood)
-    written = read_records(tmp_path / "a.log")
-    assert len(written) == audit_log.DENIAL_BURST + 1
-    assert (written[-1]["details"], written[-1]["dropped"]) == (CHANGE, 500)
+    for _ in range(rounds):
+        run_with_audit_log(config(tmp_path, audit={"file": "a.log"}), flood)
+    assert sorted(file.name for file in tmp_path.glob("a.log*")) == ["a.log", "a.log.1", "a.log.failures"]
+    assert [record["outcome"] for record in read_records(tmp_path / "a.log.1")] == ["ok"] * (rounds - 1)
 
 
 def test_audit_log_is_rotated_and_old_files_are_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

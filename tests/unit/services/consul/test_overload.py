@@ -106,15 +106,18 @@ def test_excess_blocking_query_is_refused_and_loses_its_connection() -> None:
     frontend = cluster.frontend(0)
     config = frontend.backend.config
     object.__setattr__(config, "limits", replace(config.limits, max_connections=4))
-    parked = start_all(cluster, ["/v1/kv/a?index=999"] * 3)
     cluster.sleep(0.1)
 
     async def send_over_socket() -> None:
+        parked = [await asyncio.open_connection(config.host, frontend.port) for _ in range(3)]
+        for _, parked_writer in parked:
+            parked_writer.write(b"GET /v1/kv/a?index=999 HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        await asyncio.sleep(0.1)
         reader, writer = await asyncio.open_connection(config.host, frontend.port)
         connection = HttpConnection(reader, writer)
         response = await connection.exchange("GET", "/v1/kv/a?index=999", {"host": "localhost"}, b"")
         assert response.status == 429 and CONNECTION_CLOSE in response.headers.items() and not connection.is_reusable
         assert await asyncio.wait_for(reader.read(), 1) == b""
+        assert frontend.stats()["blocking_queries"] == 3
 
     cluster.run(0, send_over_socket())
-    assert not any(query.done() for query in parked)

@@ -225,6 +225,14 @@ class ServerConnection(asyncio.Protocol):
         self._non_call_streams.close()
         self._server.scheduler.start(self._cancel_all(), Priority.CONTROL, self._server)
 
+    def is_idle(self) -> bool:
+        """Return False. A gRPC client keeps its connection, and would reconnect at once."""
+        return False
+
+    def evict(self) -> None:
+        self._server.counters.connections_dropped += 1
+        self.abort()
+
     def _cancel_all(self) -> Steps[None]:
         """Cancel one call per step. There may be 10,000 watches."""
         for call in list(self._calls.values()):

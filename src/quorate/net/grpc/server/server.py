@@ -19,6 +19,7 @@ from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.http1.server import HttpServer
 from quorate.net.http2.limits import Http2Limits
 from quorate.net.listener import Listener
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
@@ -56,7 +57,7 @@ class ServerCounters:
         self.connections_failed = 0
         """Connections closed because the client violated the HTTP/2 protocol."""
         self.connections_dropped = 0
-        """Connections dropped for a handshake timeout, prolonged silence or unread responses."""
+        """Connections dropped for a handshake timeout, prolonged silence or unread responses, or for another client."""
         self.calls = 0
         self.calls_rejected = 0
         """Calls rejected for their headers, such as an unknown method or a content type other than gRPC."""
@@ -97,6 +98,7 @@ class GrpcServer:
         """
         self.methods = methods
         self.http = http
+        self.share = ConnectionShare() if http is None else http.share
         self.services = frozenset(path.split("/")[1] for path in methods)
         self.options = options
         max_streams = options.max_streams
@@ -113,7 +115,12 @@ class GrpcServer:
         self.input_scheduler = InputScheduler(self.scheduler, memory)
         self._loop: asyncio.AbstractEventLoop
         self._sniffer = ProtocolSniffer(
-            self._route_connection, self._check_over_capacity, options.handshake_timeout_s, self.input_scheduler
+            self._route_connection,
+            self.share,
+            options.max_connections,
+            options.handshake_timeout_s,
+            self.input_scheduler,
+            self._count_rejected,
         )
         self.listener = Listener(self._create_protocol, self.input_scheduler, options.handshake_timeout_s)
         self._connections: dict[ServerConnection, None] = {}
@@ -162,7 +169,7 @@ class GrpcServer:
         return ServerConnection(self) if self.http is None else self._sniffer.create_protocol()
 
     def connection_count(self) -> int:
-        return len(self._connections) + (0 if self.http is None else len(self.http.connections))
+        return self.share.count()
 
     async def stop(self) -> None:
         """Send GOAWAY, wait up to `drain_timeout_s` for in-flight unary calls, and fail the rest with UNAVAILABLE."""
@@ -211,21 +218,15 @@ class GrpcServer:
         connection.connection_made(transport)
         connection.data_received(initial_data)
 
-    def _connection_limit(self) -> int:
-        return self.options.connections.limit(self.options.max_connections)
-
-    def _check_over_capacity(self) -> bool:
-        if self.connection_count() + len(self._sniffer.pending) <= self._connection_limit():
-            return False
+    def _count_rejected(self) -> None:
         self.counters.connections_rejected += 1
-        return True
 
     def admit(self, connection: ServerConnection) -> bool:
-        """Register a connection. Return False if the connection limit is reached or the server is stopping."""
+        """Register a connection. Return False if there is no room for it, or if the server is stopping."""
         if self._is_stopping:
             return False
-        if self.connection_count() >= self._connection_limit():
-            self.counters.connections_rejected += 1
+        if not self.share.admit(connection, connection.principal, self.options.max_connections):
+            self._count_rejected()
             return False
         self.counters.connections += 1
         self._connections[connection] = None
@@ -234,6 +235,7 @@ class GrpcServer:
     def unregister(self, connection: ServerConnection) -> None:
         """Unregister a connection. Do nothing if it was not admitted."""
         self._connections.pop(connection, None)
+        self.share.remove(connection)
         self._memory_waiters.pop(connection, None)
         if not self._connections:
             self._all_closed.set()

@@ -72,6 +72,22 @@ class AccessControl(Component):
             self._cached_rules += 2 * len(rules) + 30
         return authorizer
 
+    def keys_of(self, secret: str) -> Sequence[bytes]:
+        """Return the rows on which a secret's permissions depend. Raise `ConsulError` as `resolve` does."""
+        if not self.mode:
+            return (acl_rows.MODES,)
+        if (token := self.find_token(secret)) is None:
+            raise ConsulError(403, NOT_FOUND)
+        keys = [acl_rows.MODES, acl_rows.key_of(acl_rows.TOKENS, token.id)]
+        if token.policies or token.roles:  # These rarely change, so one row for all of each kind is precise enough.
+            keys += [acl_rows.VERSIONS + acl_rows.POLICIES, acl_rows.VERSIONS + acl_rows.ROLES]
+        return keys
+
+    def is_powerless(self, secret: str) -> bool:
+        """Return whether a secret is valid but permits nothing, like the anonymous token by default."""
+        token = self.find_token(secret) if self.mode is Mode.DENY else None
+        return token is not None and not (token.policies or token.roles or token.services or token.nodes)
+
     def dns_authorizer(self) -> Authorizer:
         """Return the permissions of DNS queries. An unknown token allows nothing."""
         try:

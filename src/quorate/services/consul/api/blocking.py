@@ -7,6 +7,8 @@ Unless the client allows stale data, the first evaluation follows a read index. 
 makes them linearizable too. A node that is cut off sees no changes, so a query that times out needs another read
 index, and the parked queries fail once the node has known no leader for the request timeout.
 
+A parked query also depends on the rows of its ACL token, so it ends when the token is deleted or loses its permission.
+
 A result with many rows is built in steps by a `Scan`, which sees the store as it was when the read began.
 
 One write can wake thousands of identical queries, so these share an evaluation and its encoded response. A query shares
@@ -26,6 +28,7 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.common.runtime.deadlines import DeadlineQueue
+from quorate.common.runtime.fair_share import UNKNOWN_CLIENT, ClientId, FairShare
 from quorate.common.runtime.memory import WATCHES
 from quorate.common.runtime.scheduler import Job, Priority
 from quorate.common.runtime.steps import Steps
@@ -33,7 +36,7 @@ from quorate.consensus.api.replica import Leadership
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Row
 from quorate.services.consul.backend import READ_WORK, Backend, Component
-from quorate.services.consul.errors import NO_LEADER, ServerError, TooManyQueriesError
+from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError, TooManyQueriesError
 from quorate.services.consul.store.state import READ_BYTES_PER_WORK, RowSource, State, prefix_end
 
 QUERY_BYTES: Final = 2 << 10
@@ -137,11 +140,14 @@ class Reader(Protocol):
 
     def evaluate(self) -> Found | Scan: ...
 
+    def credential_keys(self) -> Sequence[bytes]:
+        """Return the rows on which the reader's permissions depend. Raise `ConsulError` if its token is revoked."""
+
     def identity(self) -> Hashable:
         """Return a value that is equal for readers whose `evaluate` and `encode` are interchangeable."""
 
-    def client(self) -> Hashable:
-        """Return a value that is equal for readers that share their turns."""
+    def client(self) -> ClientId:
+        """Return the client whose turns and share of blocking queries the reader uses."""
 
     def encode(self, value: Any) -> Any:
         """Return the value of a `Found` in a form that many readers can send without encoding it again."""
@@ -253,8 +259,10 @@ class BlockingQueries(Component):
         super().__init__(backend)
         self._budget = backend.config.memory.for_use(WATCHES)
         self._deadlines: DeadlineQueue[Query] = DeadlineQueue(self._on_timeout)
-        self._blocking_count = 0
-        """The number of blocking queries, including those that are not parked at the moment."""
+        self._blocking: FairShare[Query] = FairShare()
+        """The blocking queries, including those that are not parked at the moment."""
+        self._budget.client_of = lambda query: self._blocking.client_of(query) or UNKNOWN_CLIENT
+        self._budget.evict = lambda query: self.fail(query, TooManyQueriesError("limits.memory_bytes"))
         self._parked: dict[Query, None] = {}
         self._by_key: dict[bytes, dict[Query, None]] = {}
         self._by_prefix: dict[bytes, dict[Query, None]] = {}
@@ -276,10 +284,12 @@ class BlockingQueries(Component):
         if seen_index:
             config = self.backend.config
             connection_limit = config.connections.limit(config.limits.max_connections)
-            if self._blocking_count >= int(MAX_CONNECTION_SHARE * connection_limit):
-                self.fail(query, TooManyQueriesError("limits.max_connections"))
-                return
-            self._blocking_count += 1
+            client = query.reader.client()
+            if len(self._blocking) >= int(MAX_CONNECTION_SHARE * connection_limit):
+                self.fail(self._blocking.find_victim(client) or query, TooManyQueriesError("limits.max_connections"))
+                if query.is_done:
+                    return
+            self._blocking.add(query, client)
             query.seen_index = seen_index
             query.deadline_s = asyncio.get_running_loop().time() + wait_s
             self._deadlines.add(query, query.deadline_s)
@@ -373,12 +383,17 @@ class BlockingQueries(Component):
             if self.finish(query):
                 query.reader.respond(found)
             return
-        dependency_bytes = sum(DEPENDENCY_BYTES + len(key) for key in (*found.keys, *found.prefixes))
+        try:
+            keys = (*found.keys, *query.reader.credential_keys())
+        except ConsulError as error:
+            self.fail(query, error)
+            return
+        dependency_bytes = sum(DEPENDENCY_BYTES + len(key) for key in (*keys, *found.prefixes))
         if query.is_done or not self._reserve(query, QUERY_BYTES + dependency_bytes):
             return
-        query.keys, query.prefixes = found.keys, [prefix[:MAX_INDEXED_PREFIX_BYTES] for prefix in found.prefixes]
+        query.keys, query.prefixes = keys, [prefix[:MAX_INDEXED_PREFIX_BYTES] for prefix in found.prefixes]
         self._parked[query] = None
-        for key in found.keys:
+        for key in keys:
             self._by_key.setdefault(key, {})[query] = None
         for prefix in query.prefixes:
             if prefix not in self._by_prefix:
@@ -415,7 +430,7 @@ class BlockingQueries(Component):
             return False
         query.is_done = True
         if query.deadline_s:
-            self._blocking_count -= 1
+            self._blocking.remove(query)
             self._unpark(query)
             self._deadlines.remove(query, query.deadline_s)
         if query.size_bytes:
@@ -442,7 +457,7 @@ class BlockingQueries(Component):
                 self._woken.append(self._pop_prefix(key[:length]))
 
     def wake_all(self) -> None:
-        """Evaluate all parked queries again, for example because permissions have changed."""
+        """Evaluate all parked queries again, because the whole store has changed."""
         self._version += 1
         self._woken.append(list(self._parked))
         self._start_waker()

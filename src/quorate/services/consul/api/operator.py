@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from quorate._version import __version__
+from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
 from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
@@ -31,9 +32,8 @@ _OPERATOR_HINT: Final = (
 )
 
 
-@contextlib.contextmanager
-def as_cluster_operator(request: Request, action: str = "change members and leaders") -> Iterator[None]:
-    """Refuse the request unless it comes from an operator of the cluster, and audit the outcome of the block."""
+def require_operator(request: Request, action: str) -> Principal:
+    """Return the operator of the cluster who sent the request. Raise `ConsulError` if there is none."""
     http, config = request.http, request.backend.config
     principal = http.principal
     if config.cluster is not None and not config.cluster.is_authorized(principal):
@@ -42,6 +42,14 @@ def as_cluster_operator(request: Request, action: str = "change members and lead
         if operator is None:
             raise ConsulError(403, f"{PERMISSION_DENIED}: only cluster operators may {action}; {_OPERATOR_HINT}")
         principal = operator
+    return principal
+
+
+@contextlib.contextmanager
+def as_cluster_operator(request: Request, action: str = "change members and leaders") -> Iterator[None]:
+    """Refuse the request unless it comes from an operator of the cluster, and audit the outcome of the block."""
+    http, config = request.http, request.backend.config
+    principal = require_operator(request, action)
     outcome = "unknown"
     try:
         yield
@@ -52,7 +60,7 @@ def as_cluster_operator(request: Request, action: str = "change members and lead
     finally:
         if config.audit is not None:
             details = {name: request.query[name] for name in ("id", "address") if name in request.query}
-            config.audit.record("consul", principal, request.origin, f"{http.method} {http.path}", details, outcome)
+            config.audit.record("consul", principal, http.peer, f"{http.method} {http.path}", details, outcome)
 
 
 def _cluster(backend: Backend) -> ClusterAdmin:

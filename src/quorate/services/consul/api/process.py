@@ -15,8 +15,9 @@ from typing import Final
 
 from quorate.net.http1.messages import Response, StreamingResponse
 from quorate.services.consul.acl.access_control import AccessControl
-from quorate.services.consul.api.operator import as_cluster_operator
+from quorate.services.consul.api.operator import as_cluster_operator, require_operator
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
+from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.errors import ConsulError
 
 MAX_BUFFERED_LINES: Final = 512
@@ -62,7 +63,7 @@ class _LogBuffer(logging.Handler):
 
 
 def monitor(request: Request) -> StreamingResponse:
-    """Stream the node's log, until the client disconnects or its ACL token loses the permission."""
+    """Stream the node's log, until the client disconnects or loses a permission."""
     backend, name = request.backend, request.query.get("loglevel") or "info"
     request.authorizer.require("agent", backend.node_name, "read")
     with as_cluster_operator(request, "read a node's log"):
@@ -72,6 +73,12 @@ def monitor(request: Request) -> StreamingResponse:
             raise ConsulError(400, f"Bad request: this node does not log at the level {name}; see log.level")
         if "logjson" in request.query:
             raise ConsulError(400, "Bad request: Quorate does not support the parameter logjson")
+
+    def check(authorizer: Authorizer) -> None:
+        authorizer.require("agent", backend.node_name, "read")
+        require_operator(request, "read a node's log")
+
+    request.require_while_open(check)
     return StreamingResponse(TEXT, _log_chunks(request, level))
 
 
@@ -81,8 +88,7 @@ async def _log_chunks(request: Request, level: int) -> AsyncIterator[bytes]:
     try:
         while await buffer.has_lines.wait():
             buffer.has_lines.clear()
-            await request.backend.readable()
-            request.resolve_token().require("agent", request.backend.node_name, "read")
+            await request.backend.readable()  # The permissions can be checked only then.
             yield "".join(buffer.lines.popleft() for _ in range(len(buffer.lines))).encode(errors="replace")
     except ConsulError as error:
         yield f"{error.message}\n".encode()

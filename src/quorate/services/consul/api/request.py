@@ -14,7 +14,7 @@ A handler returns a response or an awaitable for one, and may be a coroutine fun
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
@@ -22,6 +22,7 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
+from quorate.common.runtime.fair_share import ClientId
 from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import CONNECTION_CLOSE, DeferredResponse, HandlerResult, Response, StreamingResponse
@@ -75,6 +76,7 @@ class Request:
         "audit_details",
         "backend",
         "http",
+        "is_denied",
         "query",
         "route_path",
         "tail",
@@ -97,6 +99,8 @@ class Request:
         """The first value of each query parameter. A flag has the value ""."""
         self.audit_details: object = None
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
+        self.is_denied = False
+        """Whether the audit log has recorded a denial of this request."""
         self._queries = queries
         self._access_control = access_control
         self._authorizer: Authorizer | None = None
@@ -121,6 +125,22 @@ class Request:
         access_control = self._access_control
         self._authorizer = access_control.resolve(self.token) if access_control.mode else ALLOW_ALL
         return self._authorizer
+
+    def require_while_open(self, check: Callable[[Authorizer], object] = lambda authorizer: None) -> None:
+        """Disconnect the client if its token is revoked, or `check` raises `ConsulError`, before the response ends."""
+
+        def is_authorized() -> bool:
+            try:
+                if not self.backend.store.is_applying:
+                    check(self.resolve_token())
+            except ConsulError:
+                return False
+            return True
+
+        self.http.require_while_open(is_authorized)
+
+    def credential_keys(self) -> Sequence[bytes]:
+        return self._access_control.keys_of(self.token)
 
     def values(self, name: str) -> list[str]:
         """Return all values of a query parameter that may be repeated."""
@@ -149,9 +169,9 @@ class Request:
         return decode_body(self.http.body, body_type)
 
     @property
-    def client(self) -> Hashable:
-        """Identifies the caller for fair scheduling. Only a valid token counts, so call `resolve_token` first."""
-        return self.http.client_host, self.token if self._access_control.mode else ""
+    def client(self) -> ClientId:
+        """Identifies the caller for fair scheduling and fair shares. Only a valid token counts."""
+        return ClientId(self.principal.verified_name, self.http.client_host)
 
     # --- Logging -------------------------------------------------------------------------------
 
@@ -160,10 +180,6 @@ class Request:
         """The accessor ID of the caller's token if it has a valid one, and otherwise its TLS identity."""
         token = self._access_control.find_token(self.token) if self._access_control.mode and self.token else None
         return self.http.principal if token is None else Principal(token.id, AuthMethod.TOKEN)
-
-    @property
-    def origin(self) -> str:
-        return f"{self.http.client_host}:{self.http.client_port}"
 
     @property
     def operation(self) -> str:
@@ -202,8 +218,9 @@ class Request:
         )
 
     def record_denial(self, reason: str) -> None:
+        self.is_denied = True
         if (audit := self.backend.config.audit) is not None:
-            audit.record_denial("consul", self.principal, self.origin, self.operation, reason, self.audit_details)
+            audit.record_denial("consul", self.principal, self.http.peer, self.operation, reason, self.audit_details)
 
     # --- Writes --------------------------------------------------------------------------------
 
@@ -306,12 +323,15 @@ class _Read:
         self._request.resolve_token()
         return self._function(self._request.backend.store)
 
+    def credential_keys(self) -> Sequence[bytes]:
+        return self._request.credential_keys()
+
     def identity(self) -> Hashable:
         http = self._request.http
         parameters = [each for each in http.query.split("&") if not each.startswith(("index=", "wait="))]
         return http.path, self._request.token, "&".join(parameters), http.headers.get("accept"), http.body
 
-    def client(self) -> Hashable:
+    def client(self) -> ClientId:
         return self._request.client
 
     def encode(self, value: Any) -> Response | LargeBody:
@@ -342,6 +362,7 @@ class _Read:
             headers += encoded.headers
             self.response.resolve(Response(encoded.status, encoded.content_type, encoded.body, headers))
         else:
+            request.require_while_open()
             self.response.resolve(StreamingResponse(JSON, encoded.stream(request.http.set_held_bytes), headers))
 
     def fail(self, error: Exception) -> None:

@@ -177,6 +177,7 @@ class Router:
                 await backend.readable()
                 request.resolve_token()
                 principal = request.principal
+                backend.config.connections.identify(http.peer, principal.verified_name)
                 if _has_large_json(http) and http.path != txn.PATH and request.authorizer.is_read_only:
                     raise ConsulError(403, PERMISSION_DENIED)
             index = backend.store.index
@@ -191,7 +192,7 @@ class Router:
             self._audit(request, principal, operation, "unknown")
             raise
         status = response.status if isinstance(response, Response) else HTTPStatus.OK
-        if status != HTTPStatus.FORBIDDEN:  # A denial has been recorded already.
+        if not request.is_denied:
             self._audit(request, principal, operation, "ok" if status == HTTPStatus.OK else f"status {status.value}")
         return response
 
@@ -206,8 +207,13 @@ class Router:
         # Snapshots and ACL changes are always recorded, except failures without a token, which could flood the log.
         is_sensitive = http.path == snapshot.PATH or (http.method != "GET" and http.path.startswith("/v1/acl/"))
         is_notable = outcome == "ok" or principal is not http.principal
-        if audit is not None and (self._is_audited(http) or (is_sensitive and is_notable)):
-            audit.record("consul", principal, request.origin, operation, request.audit_details, outcome)
+        if audit is None or not (self._is_audited(http) or (is_sensitive and is_notable)):
+            return
+        if not is_sensitive and self._access_control.is_powerless(request.token):
+            # Consul answers many such requests with an empty result instead of an error.
+            audit.record_denial("consul", principal, http.peer, operation, "no permissions", request.audit_details)
+        else:
+            audit.record("consul", principal, http.peer, operation, request.audit_details, outcome)
 
     def _check_scope(self, query: Mapping[str, str]) -> None:
         """Refuse a request for any data but that of this cluster."""

@@ -52,6 +52,7 @@ async def save(request: Request) -> AnyResponse:
     if backend.store.get(restore.SIGNING_KEY) is None and group.leadership.leader is not None:
         with contextlib.suppress(ConsulError):  # A stale snapshot must be possible without a quorum.
             await request.submit(restore.CreateSigningKey(group.random.randrange(0, 1 << 256).to_bytes(32)))
+    request.require_while_open(lambda authorizer: authorizer.require("acl", "", "write"))
     return await request.read(read, can_block=False)
 
 

@@ -1,8 +1,9 @@
 """Serves DNS queries over UDP and TCP on one address.
 
 Every query is a scheduler job, and all queries of a transport share one flow, so a flood cannot delay heartbeats or the
-HTTP API. Memory is bounded too. Datagrams beyond `MAX_PENDING_DATAGRAMS` are dropped, and resolvers retry them. A TCP
-connection carries one query at a time, and at `MAX_CONNECTIONS` the oldest connection makes room for a new one.
+HTTP API. Memory is bounded too. Beyond `MAX_PENDING_DATAGRAMS`, the host with the most loses a datagram, which its
+resolver retries. A TCP connection carries one query at a time, and at `MAX_CONNECTIONS` the oldest connection of the
+host with the most makes room for a new one.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from quorate.common.runtime.scheduler import Priority
+from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
+from quorate.common.runtime.scheduler import Job, Priority
 from quorate.common.runtime.steps import Steps
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
@@ -107,9 +109,10 @@ class DnsServer:
         self._listener = Listener(self._create_protocol, input_scheduler, TCP_TIMEOUT_S)
         self._udp: UdpSocket | None = None
         self._is_open = False
-        self._pending_datagrams = 0
-        self._connections: dict[asyncio.StreamWriter, None] = {}
-        """The open TCP connections, oldest first."""
+        self._datagrams: FairShare[int] = FairShare()
+        """The pending UDP queries, each with the `query_count` at its arrival."""
+        self._datagram_jobs: dict[int, Job] = {}
+        self._connections: FairShare[asyncio.StreamWriter] = FairShare()
 
     @property
     def port(self) -> int:
@@ -140,22 +143,31 @@ class DnsServer:
         self._listener.close()
         if self._udp is not None:
             self._udp.close()
-        for writer in self._connections:
+        for writer in self._connections.holders():
             writer.transport.abort()
 
     def on_datagram(self, data: bytes, route: Route) -> None:
-        if not self._is_open or len(data) > MAX_QUERY_BYTES or self._pending_datagrams >= MAX_PENDING_DATAGRAMS:
+        if not self._is_open or len(data) > MAX_QUERY_BYTES:
             self.dropped_count += 1
             return
+        client = ClientId("", host_of(route.client))
+        if len(self._datagrams) >= MAX_PENDING_DATAGRAMS:
+            self.dropped_count += 1
+            if (victim := self._datagrams.find_victim(client)) is None:
+                return
+            self._datagrams.remove(victim)
+            self._datagram_jobs.pop(victim).cancel()
         self.query_count += 1
-        self._pending_datagrams += 1
-        self._scheduler.spawn(self._serve_datagram(data, route), Priority.FOREGROUND, self)
+        self._datagrams.add(self.query_count, client)
+        steps = self._serve_datagram(self.query_count, data, route)
+        self._datagram_jobs[self.query_count] = self._scheduler.spawn(steps, Priority.FOREGROUND, self)
 
-    def _serve_datagram(self, query: bytes, route: Route) -> Steps[None]:
+    def _serve_datagram(self, number: int, query: bytes, route: Route) -> Steps[None]:
         try:
             response = yield from self._respond(query, False)
         finally:
-            self._pending_datagrams -= 1
+            self._datagrams.remove(number)
+            self._datagram_jobs.pop(number, None)
         if response is not None and self._udp is not None and not self._udp.send(response, route):
             self.dropped_count += 1
 
@@ -163,18 +175,17 @@ class DnsServer:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(MAX_QUERY_BYTES), self._serve_connection)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._connections) >= MAX_CONNECTIONS:
-            oldest = next(iter(self._connections))
-            del self._connections[oldest]
+        if len(self._connections) >= MAX_CONNECTIONS and (oldest := self._connections.oldest_anonymous()) is not None:
+            self._connections.remove(oldest)
             oldest.transport.abort()
-        self._connections[writer] = None
+        self._connections.add(writer, ClientId("", host_of(writer.get_extra_info("peername"))))
         try:
             writer.transport.set_write_buffer_limits(0)  # `drain` then waits until the whole response has been sent.
             with contextlib.suppress(OSError, EOFError):
                 while self._is_open and await self._serve_query(reader, writer):
                     pass
         finally:
-            self._connections.pop(writer, None)
+            self._connections.remove(writer)
             writer.transport.abort()
 
     async def _serve_query(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:

@@ -86,6 +86,12 @@ class StreamAuthenticator:
             self._name, self._credentials = permissions.name, credentials
         return permissions
 
+    def is_revoked(self) -> bool:
+        """Return whether the stream had a user who has since been deleted, or whose password has been replaced."""
+        with suppress(EtcdRequestError):
+            self.permissions_if_enabled()  # A certificate remains valid after a change of the password.
+        return bool(self._name) and self._credentials != self._credentials_of(self._name)
+
     def _credentials_of(self, name: str) -> tuple[bytes, int] | None:
         auth_store = self._authenticator.auth_store
         user = auth_store.users.get(name)
@@ -95,7 +101,15 @@ class StreamAuthenticator:
 class Authenticator:
     """Resolves the auth token or client certificate of an etcd call to a user and permissions, with a cache."""
 
-    def __init__(self, store: EtcdStore, tokens: TokenProvider, now_ms: int) -> None:
+    def __init__(
+        self,
+        store: EtcdStore,
+        tokens: TokenProvider,
+        now_ms: int,
+        identify: Callable[[str, str], None] = lambda peer, user: None,
+    ) -> None:
+        """`identify` is told the address and the user of each call that has a valid token."""
+        self.identify: Final = identify
         self.auth_store: Final = store.auth_store
         self._store = store
         self._tokens = tokens
@@ -151,6 +165,7 @@ class Authenticator:
             user = self._verify_token(token, user)
         if self._tokens.renewal_ttl_ms is not None:
             user.expires_ms = self._now_ms + self._tokens.renewal_ttl_ms
+        self.identify(call.peer, user.name)
         return user
 
     def _authenticate_certificate(self, name: str) -> AuthenticatedUser | None:
@@ -226,6 +241,15 @@ class Authenticator:
     def permissions_if_enabled(self, call: Call) -> UserPermissions | None:
         """Like `permissions`, but return None if authentication is disabled."""
         return self.permissions(call) if self.auth_store.enabled else None
+
+    def watch_denial(self, call: Call, key: bytes, range_end: bytes) -> str | None:
+        """Return why the user of `call` may not watch this key range, or None if the user may."""
+        try:
+            if self.auth_store.enabled and not self.is_token_ahead(call):
+                self.permissions(call).check_read(key, range_end)
+        except EtcdRequestError as rejection:
+            return rejection.error.message
+        return None
 
     def renew(self, call: Call) -> None:
         """Count this as a use of the call's token, which extends the lifetime of a simple token that is still valid."""

@@ -1,9 +1,10 @@
-"""Runs bcrypt in a thread pool, with fair queuing by connection and a cache of verified passwords.
+"""Runs bcrypt in a thread pool, with fair queuing by client and a cache of verified passwords.
 
 Each bcrypt call deliberately takes about 50 ms.
 
-The pool uses half of the CPU cores, which leaves capacity for the event loop. Connections are served round-robin, and
-jobs whose call has already ended are skipped.
+The pool uses half of the CPU cores, which leaves capacity for the event loop. Hosts are served round-robin, and so
+are the connections of each host. Jobs whose call has already ended are skipped. When the queue is full, a new job
+replaces one of the host or connection that has the most.
 
 A password that was verified once is recognized later by a keyed digest. A thousand clients that share it can therefore
 reconnect quickly, even while an attacker is trying wrong passwords.
@@ -14,14 +15,16 @@ from __future__ import annotations
 import asyncio
 import hmac
 import os
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import bcrypt
 
+from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.common.runtime.random_source import RandomSource
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
@@ -36,7 +39,8 @@ _BCRYPT_ALPHABET: Final = "./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxy
 """The alphabet of bcrypt's base64 variant."""
 
 
-class _BcryptJob(NamedTuple):
+@dataclass(frozen=True, slots=True, eq=False)
+class _BcryptJob:
     """A queued bcrypt operation, with the call that needs it and the callback for its result."""
 
     call: Call
@@ -54,17 +58,17 @@ class PasswordHasher:
         """The random HMAC key for the cache, generated on first use."""
         self._verified_digests: dict[bytes, None] = {}
         """The keyed digest of each verified pair of hash and password."""
-        self._queues: OrderedDict[str, deque[_BcryptJob]] = OrderedDict()
-        """The queued jobs of each connection, in round-robin order."""
-        self._queued_count = 0
-        """The total number of queued jobs."""
+        self._jobs: FairShare[_BcryptJob] = FairShare()
+        """The queued jobs. A client that logs in has no user yet, so they are compared by host and connection."""
+        self._turns: OrderedDict[str, OrderedDict[ClientId, None]] = OrderedDict()
+        """The connections with queued jobs by host, both in round-robin order."""
         self._worker_count = max(1, (os.cpu_count() or 1) // 2)
         self._idle_workers = self._worker_count
         self._pool: Final = ThreadPoolExecutor(self._worker_count, "password")
         """Starts its threads on demand."""
 
     def stop(self) -> None:
-        self._queues.clear()
+        self._turns.clear()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def hash(self, password: str, call: Call, on_done: Callable[[bytes], None]) -> None:
@@ -108,19 +112,34 @@ class PasswordHasher:
         self._enqueue(_BcryptJob(call, verify, on_verified))
 
     def _enqueue(self, job: _BcryptJob) -> None:
-        if self._queued_count >= MAX_QUEUED_JOBS:
-            raise EtcdRequestError(EtcdError.TOO_MANY_REQUESTS)
-        self._queues.setdefault(job.call.peer, deque()).append(job)
-        self._queued_count += 1
+        host = host_of(job.call.peer)
+        connection = ClientId(host, job.call.peer)
+        if len(self._jobs) >= MAX_QUEUED_JOBS:
+            if (victim := self._jobs.find_victim(connection)) is None:
+                raise EtcdRequestError(EtcdError.TOO_MANY_REQUESTS)
+            self._dequeue(victim)
+            victim.call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
+        self._jobs.add(job, connection)
+        self._turns.setdefault(host, OrderedDict())[connection] = None
         self._start_jobs()
 
+    def _dequeue(self, job: _BcryptJob) -> None:
+        connection = self._jobs.client_of(job)
+        assert connection is not None
+        self._jobs.remove(job)
+        if next(self._jobs.holders_of(connection), None) is None:
+            del self._turns[connection.user][connection]
+            if not self._turns[connection.user]:
+                del self._turns[connection.user]
+
     def _start_jobs(self) -> None:
-        while self._queues and self._idle_workers:
-            peer, jobs = self._queues.popitem(last=False)
-            job = jobs.popleft()
-            self._queued_count -= 1
-            if jobs:
-                self._queues[peer] = jobs
+        while self._turns and self._idle_workers:
+            host, connections = next(iter(self._turns.items()))
+            connection = next(iter(connections))
+            self._turns.move_to_end(host)
+            connections.move_to_end(connection)
+            job = next(self._jobs.holders_of(connection))
+            self._dequeue(job)
             if not job.call.is_done:
                 self._idle_workers -= 1
                 future = asyncio.get_running_loop().run_in_executor(self._pool, job.work)

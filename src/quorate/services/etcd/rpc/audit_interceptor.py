@@ -20,6 +20,7 @@ from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, U
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import (
     AuthenticateRequest,
     CompactionRequest,
@@ -44,9 +45,14 @@ _AUTHENTICATE_PATH: Final = "/etcdserverpb.Auth/Authenticate"
 _ALARM_PATH: Final = "/etcdserverpb.Maintenance/Alarm"
 _DENIAL_CODES: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.UNKNOWN})
 """Status codes with which etcd rejects a caller that lacks credentials or permissions."""
+_DENIAL_MESSAGES: Final = frozenset(
+    error.message for error in (EtcdError.PERMISSION_DENIED, EtcdError.NO_USER, EtcdError.INVALID_TOKEN)
+)
 
 PrincipalGetter: TypeAlias = Callable[[Call], Principal]
 """Returns the principal under which a call is logged."""
+WatchDenial: TypeAlias = Callable[[Call, bytes, bytes], str | None]
+"""Takes a call, a key and a range end. Returns why the call may not watch them, or None if it may."""
 
 
 def with_audit(
@@ -54,6 +60,7 @@ def with_audit(
     audit: AuditSink | None,
     get_principal: PrincipalGetter,
     get_admin_principal: PrincipalGetter,
+    watch_denial: WatchDenial,
 ) -> Mapping[str, Method]:
     """Return `methods` with the audited ones wrapped.
 
@@ -62,6 +69,7 @@ def with_audit(
         audit: The audit log, or None to return `methods` unchanged.
         get_principal: Returns the principal of a read or write.
         get_admin_principal: Returns the principal of an administrative request, which may carry an operator's token.
+        watch_denial: Returns why a call may not watch a key range.
     """
     if audit is None:
         return methods
@@ -86,7 +94,7 @@ def with_audit(
     if audit.logs_reads:
         assert isinstance(watch, StreamingMethod)
         wrapped[_WATCH_PATH] = StreamingMethod(
-            lambda call: _AuditedWatchStream(call, watch.open(call), audit, get_principal(call))
+            lambda call: _AuditedWatchStream(call, watch.open(call), audit, get_principal(call), watch_denial)
         )
     return wrapped
 
@@ -130,6 +138,10 @@ class _AuditedCall:
         self.is_recorded = True
         self._audit.record("etcd", self._audit_principal, self.peer, self._name, self.subject, outcome)
 
+    def record_denial(self, reason: str) -> None:
+        self.is_recorded = True
+        self._audit.record_denial("etcd", self._audit_principal, self.peer, self._name, reason, self.subject)
+
     @property
     def metadata(self) -> Mapping[str, str]:
         return self._call.metadata
@@ -147,7 +159,10 @@ class _AuditedCall:
         self._call.reply_chunked(message)
 
     def fail(self, code: Code, message: str) -> None:
-        self.record(message)
+        if message in _DENIAL_MESSAGES and not self.is_recorded:
+            self.record_denial(message)
+        else:
+            self.record(message)
         self._call.fail(code, message)
 
     def send(self, message: bytes) -> None:
@@ -209,8 +224,7 @@ class _AuditedAdminCall(_AuditedCall):
         if code in _DENIAL_CODES and not self.is_recorded:
             # Denials are rate-limited, so that an unauthorized client cannot flood the log and rotate older entries
             # out.
-            self.is_recorded = True
-            self._audit.record_denial("etcd", self._audit_principal, self.peer, self._name, message, self.subject)
+            self.record_denial(message)
         super().fail(code, message)
 
 
@@ -260,9 +274,12 @@ class _AuditedAdminStream:
 class _AuditedWatchStream:
     """Wraps the `StreamHandler` of a Watch call, and writes each request to create a watch to the audit log."""
 
-    def __init__(self, call: Call, handler: StreamHandler, audit: AuditSink, principal: Principal) -> None:
+    def __init__(
+        self, call: Call, handler: StreamHandler, audit: AuditSink, principal: Principal, denial: WatchDenial
+    ) -> None:
         self._call = call
         self._handler = handler
+        self._denial = denial
         self._audit = audit
         self._audit_principal = principal
 
@@ -272,8 +289,11 @@ class _AuditedWatchStream:
         except DecodeError:
             request = WatchRequest()  # the handler reports the error to the client
         if request.HasField("create_request"):
-            subject = _describe_range(request.create_request)
-            self._audit.record("etcd", self._audit_principal, self._call.peer, _method_name(_WATCH_PATH), subject, "ok")
+            create, peer, name = request.create_request, self._call.peer, _method_name(_WATCH_PATH)
+            if (reason := self._denial(self._call, create.key or b"\0", create.range_end)) is None:
+                self._audit.record("etcd", self._audit_principal, peer, name, _describe_range(create), "ok")
+            else:
+                self._audit.record_denial("etcd", self._audit_principal, peer, name, reason, _describe_range(create))
         self._handler.on_message(message)
 
     def on_half_close(self) -> None:

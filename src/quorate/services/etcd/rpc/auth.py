@@ -167,6 +167,7 @@ class AuthServer:
                 raise EtcdRequestError(EtcdError.AUTH_FAILED)
             else:
                 token = self._tokens.issue(user, self._authenticator.cluster_time_ms)
+                self._authenticator.identify(call.peer, user.name)
                 call.reply(self._header.write(self._store.revision) + bytes_field(2, token.encode()))
         except EtcdRequestError as rejection:
             call.fail(*rejection.error.value)

@@ -4,6 +4,8 @@ While authentication is enabled, `MemberList`, `Status`, listing alarms and the 
 user, and the rest require the root role. `MemberAdd`, `MemberRemove`, `MemberPromote` and `MoveLeader` also require an
 operator, even while authentication is disabled.
 
+An open stream is checked again whenever users or roles change.
+
 Other requests are authorized when the store applies them, or when this node serves the read.
 
 Source: `api/v3rpc/maintenance.go`, `member.go` and `lease.go` in etcd 3.5.
@@ -23,13 +25,14 @@ from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.net.wire.etcd.etcd_pb2 import AlarmRequest
 from quorate.services.api import ClusterAdmin, Group
-from quorate.services.etcd.auth.authenticator import Authenticator
+from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
 from quorate.services.etcd.pipeline.decode import UnaryHandler
 from quorate.services.etcd.rpc.require_leader import EndedStream
 from quorate.services.etcd.store.permissions import UserPermissions
 
 MAX_BUFFERED_MESSAGES: Final = 1_000
 """Limit on the messages buffered for a stream that has not been opened yet."""
+_MIN_PRUNE_THRESHOLD: Final = 64
 
 Requirement: TypeAlias = Callable[[UserPermissions, bytes], None]
 """Takes the caller's permissions and the request, and raises `EtcdRequestError` if the call is not allowed."""
@@ -92,6 +95,9 @@ class AuthInterceptor:
         self._authenticator = authenticator
         self._group = group
         self._cluster = cluster
+        self._streams: dict[Call, tuple[StreamAuthenticator, Requirement | None]] = {}
+        """All open streams, plus ended ones that have not been pruned yet."""
+        self._prune_threshold = _MIN_PRUNE_THRESHOLD
 
     def unary(self, path: str, handle: UnaryHandler) -> UnaryHandler:
         """Return `handle` wrapped in the permission check for `path`, or unchanged if there is none."""
@@ -113,11 +119,13 @@ class AuthInterceptor:
         requirement = _REQUIREMENTS.get(path)
 
         def open_if_authorized(call: Call) -> StreamHandler:
-            return (
-                open_stream(call)
-                if requirement is None or self._authorize(path, requirement, call, b"")
-                else EndedStream()
-            )
+            if requirement is not None and not self._authorize(path, requirement, call, b""):
+                return EndedStream()
+            if len(self._streams) >= self._prune_threshold:
+                self._streams = {stream: entry for stream, entry in self._streams.items() if not stream.is_done}
+                self._prune_threshold = 2 * len(self._streams) + _MIN_PRUNE_THRESHOLD
+            self._streams[call] = StreamAuthenticator(self._authenticator, call), requirement
+            return open_stream(call)
 
         def guarded(call: Call) -> StreamHandler:
             if not (self._authenticator.auth_store.enabled and self._authenticator.is_token_ahead(call)):
@@ -127,6 +135,23 @@ class AuthInterceptor:
             return deferred
 
         return guarded
+
+    def end_revoked_streams(self) -> None:
+        """End the streams whose user has been deleted, has a new password, or has lost the role that they require."""
+        if not self._authenticator.auth_store.enabled:
+            return
+        for call, (caller, requirement) in list(self._streams.items()):
+            if call.is_done:
+                continue
+            if caller.is_revoked():
+                # With this code, a client that knows the new password logs in again and resumes its watches.
+                call.fail(Code.UNAVAILABLE, EtcdError.INVALID_TOKEN.message)
+                continue
+            try:
+                if requirement is not None and (permissions := caller.permissions_if_enabled()) is not None:
+                    requirement(permissions, b"")
+            except EtcdRequestError as rejection:
+                call.fail(*rejection.error.value)
 
     def principal(self, call: Call) -> Principal:
         """Return the principal under which an administrative request is audited."""

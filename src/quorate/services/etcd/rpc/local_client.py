@@ -174,9 +174,10 @@ class _StreamingCall(_LocalCall):
         return message
 
     def send(self, message: bytes) -> None:
-        self._messages.append(message)
-        self._unsent_bytes += len(message)
-        self._wake()
+        if not self.is_done:
+            self._messages.append(message)
+            self._unsent_bytes += len(message)
+            self._wake()
 
     def fail(self, code: Code, message: str) -> None:
         self.is_done = True

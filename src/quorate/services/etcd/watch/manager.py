@@ -85,8 +85,6 @@ class WatchManager:
         self._store = store
         self._authenticator = authenticator
         self._auth_store = store.auth_store
-        self._checked_auth_changes = store.auth_store.change_count
-        """The auth store's change count when the watchers' permissions were last checked."""
         self._header = header
         self._progress_interval_ms = options.watch_progress_interval_ms
         self._step_budget = options.watch_step
@@ -147,8 +145,6 @@ class WatchManager:
         This must run in the same call as the apply, so that no read on this node sees a change before its event is
         sent.
         """
-        if self._checked_auth_changes != self._auth_store.change_count:
-            self._recheck_permissions()
         synced = self._synced
         first_revision, synced.cursor = synced.cursor, self._store.revision + 1
         if first_revision < synced.cursor and not synced.is_empty():
@@ -184,7 +180,6 @@ class WatchManager:
 
     def on_restored(self) -> None:
         """Let all watchers catch up after a snapshot has replaced the store with a later state of the same history."""
-        self._recheck_permissions()
         previous, self._synced = self._synced, WatcherGroup(self._store.revision + 1)
         if previous.cursor == self._synced.cursor:
             self._synced = previous
@@ -259,13 +254,12 @@ class WatchManager:
             return rejection.error.reason
         return None
 
-    def _recheck_permissions(self) -> None:
-        """Cancel the watchers that have lost their read permission, before they receive any further event.
+    def recheck_permissions(self) -> None:
+        """Cancel the watchers that have lost their read permission. Call this before `on_applied` or `on_restored`.
 
         If authentication was just enabled and a stream has no known user, the whole call ends. A client that has
         credentials then reopens it as a user, and misses no events.
         """
-        self._checked_auth_changes = self._auth_store.change_count
         if not self._auth_store.enabled:
             return
         for stream in [stream for stream in self._streams if stream.watchers]:

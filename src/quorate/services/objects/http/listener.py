@@ -197,7 +197,7 @@ class HttpListener:
             config.scheduler,
             config.memory,
         )
-        config.connections.count_connections = lambda: len(self._server.connections)
+        config.connections.has_authentication = lambda: authenticate is not None
         self._pages = load_page("objects")
         """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
@@ -318,8 +318,11 @@ class HttpListener:
             raise RequestError(
                 "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
             )
-        if self._authenticate is not None and self._token_owner(request) is None and request.path not in self._pages:
-            raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
+        if self._authenticate is not None and request.path not in self._pages:
+            if (owner := self._token_owner(request)) is None:
+                raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
+            self._config.connections.identify(request.peer, owner or request.principal.name or AuthMethod.TOKEN.value)
+            request.require_while_open(lambda: self._token_owner(request) is not None)
         content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if request.method == "POST" and content_type != "application/json":
             raise RequestError("unsupported", "the content type must be JSON: -H 'content-type: application/json'")

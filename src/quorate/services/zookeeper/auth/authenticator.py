@@ -6,7 +6,8 @@ only ever gains identities:
 - `ip` is its address, and `x509` is the subject of its verified TLS certificate. It has both from the start.
 - `digest` is a user name with a hash of the password. Every password is accepted, because a wrong one merely gives an
   identity that no ACL names.
-- `sasl` is a user who has proved the password in `zookeeper.sasl_users_file`.
+- `sasl` is a user who has proved the password in `zookeeper.sasl_users_file`. The connection is closed when that
+  user or password leaves the file.
 - `super` is added to an identity that the settings name as a superuser.
 
 Source: `ZooKeeperServer.processPacket` and the authentication providers of ZooKeeper 3.8.
@@ -34,6 +35,7 @@ from quorate.services.zookeeper.store.permissions import MAX_IDENTITIES_BYTES, N
 AUTHENTICATION_OPS: Final = frozenset((int(Op.AUTH), int(Op.SASL)))
 MAX_IDENTITIES: Final = 32
 """Limits the identities that a client can add to one connection."""
+LOGIN_CHECK_INTERVAL_MS: Final = 1_000
 _NONCE_BYTES: Final = 24
 
 
@@ -56,6 +58,21 @@ class AuthPolicy:
         self._super_digest = settings.super_digest.encode()
         self._superusers = frozenset(name.encode() for name in settings.superusers)
         self._random = random
+        self.has_users: Final = find_password is not None or bool(settings.super_digest)
+        """Whether a client can prove with a request that it is a known user."""
+        self.logins: Final[dict[tuple[str, str | None], None]] = {}
+        """Each pair of a SASL user and a password with which a client has logged in."""
+        self._next_check_ms = 0
+
+    def take_revoked_logins(self, now_ms: int) -> set[tuple[str, str | None]]:
+        """Remove and return the `logins` that are no longer valid. They are checked at most once per interval."""
+        if now_ms < self._next_check_ms:
+            return set()
+        self._next_check_ms = now_ms + LOGIN_CHECK_INTERVAL_MS
+        revoked = {(user, password) for user, password in self.logins if self.find_password(user) != password}
+        for login in revoked:
+            del self.logins[login]
+        return revoked
 
     def is_superuser(self, scheme: bytes, name: bytes) -> bool:
         if scheme == b"digest":
@@ -69,7 +86,7 @@ class AuthPolicy:
 class Authenticator:
     """Collects the identities of one ZooKeeper connection, and holds the state of its SASL exchange."""
 
-    __slots__ = ("_added_count", "_nonce", "_policy", "identities", "is_admitted", "principal")
+    __slots__ = ("_added_count", "_nonce", "_policy", "identities", "is_admitted", "principal", "sasl_login")
 
     def __init__(self, policy: AuthPolicy) -> None:
         self._policy = policy
@@ -79,6 +96,8 @@ class Authenticator:
         self.identities = NO_IDENTITIES
         self.principal = ANONYMOUS
         """The user that the audit log names: the SASL user, otherwise the certificate's, otherwise a digest user."""
+        self.sasl_login: tuple[str, str | None] | None = None
+        """The connection's entry in `AuthPolicy.logins`."""
         self.is_admitted = not policy.required_schemes
         """Whether the connection satisfies `zookeeper.require_authentication`."""
 
@@ -154,6 +173,8 @@ class Authenticator:
             raise AuthenticationError(f"SASL: {error}", code) from None
         self._add(b"sasl", user.encode())
         self.principal = Principal(user, AuthMethod.PASSWORD)
+        self.sasl_login = user, self._policy.find_password(user)
+        self._policy.logins[self.sasl_login] = None
         return server_proof
 
     def _has_scheme(self, scheme: bytes) -> bool:

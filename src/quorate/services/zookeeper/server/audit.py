@@ -92,7 +92,10 @@ class AuditTrail:
     def record_outcome(self, request: AuditedRequest, code: int | None, body: bytes) -> None:
         """Record a request's outcome. `code` is `None` if the outcome is unknown."""
         principal, outcome = self._authenticator.principal, _describe_outcome(request, code, body)
-        self.sink.record("zookeeper", principal, self._peer, request.operation, request.target, outcome)
+        if outcome == "no auth":
+            self.record_denial(request.operation, outcome, request.target)
+        else:
+            self.sink.record("zookeeper", principal, self._peer, request.operation, request.target, outcome)
 
     def _record_no_auth(self, op: int, record: bytes) -> None:
         name = READ_OP_NAMES.get(op) or WRITE_OP_NAMES.get(op)

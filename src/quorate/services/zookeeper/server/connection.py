@@ -264,6 +264,13 @@ class Connection(asyncio.Protocol):
         """Abort the connection because the shared buffer limit is exceeded (see `quorate.common.runtime.memory`)."""
         self.fail("unsent", "is the slowest client, and the total buffer limit for all clients is exceeded")
 
+    def is_idle(self) -> bool:
+        """Return False, because a client that loses its connection may lose its session."""
+        return False
+
+    def evict(self) -> None:
+        self.fail("evicted", "belongs to the client with the most connections or watches, and another one needs room")
+
     def resume_writing(self) -> None:
         self.replies.reset_unsent(0)
         self._update_budget(self.held_input_bytes)
@@ -587,6 +594,7 @@ class Connection(asyncio.Protocol):
             self._refuse(xid, op, error.code, pack_buffer(None) if op == Op.SASL else b"", str(error))
             return 0
         self.command_prefix = write_prefix(self.session, self.epoch, self.authenticator.identities)
+        self.context.config.connections.identify(self.peer, self.authenticator.principal.verified_name)
         self.scheduler.schedule(self)
         self._record(op, ErrorCode.OK)
         return self.replies.add_without_zxid(xid, ErrorCode.OK, body)

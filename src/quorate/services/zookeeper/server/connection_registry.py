@@ -25,7 +25,10 @@ class ConnectionRegistry:
         self._closing: dict[Connection, int] = {}
         """When each closing connection began to close, oldest first."""
         self._all_closed: asyncio.Future[None] | None = None
-        context.config.connections.count_connections = self.__len__
+        self._share = share = context.config.connections
+        share.has_authentication = lambda: context.auth_policy.has_users
+        context.watches.budget.client_of = lambda connection: share.client_at(connection.peer)
+        context.watches.budget.evict = lambda connection: connection.evict()
 
     def __iter__(self) -> Iterator[Connection]:
         return iter(self._connections)
@@ -34,18 +37,18 @@ class ConnectionRegistry:
         return len(self._connections)
 
     def add(self, connection: Connection) -> None:
-        """Register a new connection, and abort it if it exceeds the connection limit."""
+        """Register a new connection, and abort it or another one if it exceeds the connection limit."""
         self._connections[connection] = None
-        config = self._context.config
-        limit = config.connections.limit(config.limits.max_connections)
-        if len(self._connections) > limit:
-            connection.fail("connections", f"exceeds the limit of {limit} connections")
+        limit = self._context.config.limits.max_connections
+        if not (connection.is_console or self._share.admit(connection, connection.authenticator.principal, limit)):
+            connection.fail("connections", f"exceeds the limit of {self._share.limit(limit)} connections")
             return
         self._handshaking[connection] = self._context.group.now_ms()
 
     def remove(self, connection: Connection) -> None:
         """Unregister a closed connection."""
         self._connections.pop(connection, None)
+        self._share.remove(connection)
         self._handshaking.pop(connection, None)
         self._closing.pop(connection, None)
         if self._all_closed is not None and not self._connections and not self._all_closed.done():
@@ -63,6 +66,15 @@ class ConnectionRegistry:
         """Abort the connections whose handshake timeout or close timeout has elapsed."""
         self._abort_started_before(self._handshaking, now_ms - HANDSHAKE_TIMEOUT_MS, "did not open a session in time")
         self._abort_started_before(self._closing, now_ms - CLOSE_TIMEOUT_MS, "did not read its last replies")
+
+    def abort_revoked(self, now_ms: int) -> None:
+        """Abort the connections whose SASL user has been removed, or has a new password."""
+        if not (revoked := self._context.auth_policy.take_revoked_logins(now_ms)):
+            return
+        for connection in [each for each in self._connections if each.authenticator.sasl_login in revoked]:
+            if connection.audit is not None:
+                connection.audit.record_denial("authenticate", "SASL: the user or the password was revoked")
+            connection.fail("revoked", "logged in with a SASL user or password that has been revoked")
 
     def _abort_started_before(self, since_ms: dict[Connection, int], cutoff_ms: int, reason: str) -> None:
         overdue = []

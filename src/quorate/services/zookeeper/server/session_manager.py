@@ -11,6 +11,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
@@ -42,7 +43,8 @@ class SessionLimit:
 
     A session outlives its connection until it times out. It must not be ended earlier, because it may hold a lock. A
     client that keeps opening sessions could therefore use up the whole limit, so a reserve is kept for hosts that have
-    few sessions.
+    few sessions. Beyond that, a new session replaces one that has neither a connection nor an ephemeral znode, and so
+    holds no lock (see `quorate.common.runtime.fair_share`).
     """
 
     def __init__(self, store: ZooKeeperStore, node: NodeId, max_connections: int) -> None:
@@ -56,18 +58,33 @@ class SessionLimit:
         self._host_by_session: dict[int, str] = {}
         """The host that opened each session on this node."""
         self._count_by_host: Counter[str] = Counter()
+        self.abandoned: FairShare[int] = FairShare()
+        """The sessions whose connection to this node has closed, and that had no ephemeral znodes then."""
 
     def can_open(self, peer: str) -> bool:
         """Return whether the client at `peer` (`host:port`) may open a session."""
-        may_use_reserve = self._count_by_host[_host_of(peer)] < min(RESERVE_SESSIONS_PER_HOST, self._max_sessions)
+        may_use_reserve = self._count_by_host[host_of(peer)] < min(RESERVE_SESSIONS_PER_HOST, self._max_sessions)
         return self._count < self._max_sessions * (1 + RESERVE_FRACTION * may_use_reserve)
+
+    def take_victim(self, client: ClientId, has_authentication: bool) -> int | None:
+        """Return an abandoned session that must end to make room for a session of `client`, if there is one."""
+        while True:
+            session = self.abandoned.find_victim(client)
+            if session is None and has_authentication:
+                session = self.abandoned.oldest_anonymous()
+            if session is None:
+                return None
+            self.abandoned.remove(session)
+            if session in self._store.sessions and not self._store.tree.ephemerals.get(session):
+                return session
 
     def on_opened(self, session: int, peer: str) -> None:
         if session not in self._host_by_session:
-            host = self._host_by_session[session] = _host_of(peer)
+            host = self._host_by_session[session] = host_of(peer)
             self._count_by_host[host] += 1
 
     def on_ended(self, session: int) -> None:
+        self.abandoned.remove(session)
         host = self._host_by_session.pop(session, None)
         if host is not None:
             self._count_by_host[host] -= 1
@@ -79,6 +96,7 @@ class SessionLimit:
 
         Restoring a snapshot emits no session events.
         """
+        self.abandoned = FairShare()
         for session in [session for session in self._host_by_session if session not in self._store.sessions]:
             self.on_ended(session)
 
@@ -89,8 +107,8 @@ class SessionLimit:
         self._count = sum(session.owner == self._node for session in sessions.values()) if may_be_at_limit else 0
 
 
-def _host_of(peer: str) -> str:
-    return peer.rpartition(":")[0]
+def _client_of(connection: Connection) -> ClientId:
+    return ClientId(connection.authenticator.principal.verified_name, host_of(connection.peer))
 
 
 class SessionManager:
@@ -141,6 +159,8 @@ class SessionManager:
         if self._by_session.get(connection.session) is connection:
             del self._by_session[connection.session]
             self._keepalives.cancel_ping(connection.session)
+            if connection.session in self._store.sessions and not self._store.tree.ephemerals.get(connection.session):
+                self._session_limit.abandoned.add(connection.session, _client_of(connection))
 
     # --- opening sessions -------------------------------------------------------------------------
 
@@ -164,7 +184,7 @@ class SessionManager:
     def _propose_session(self, connection: Connection, request: ConnectRequest) -> None:
         timeout_ms = self.timeouts.negotiate_timeout(request.timeout_ms)
         session, password, node = request.session_id, request.password, self._group.node_id
-        if session == 0 and not self._session_limit.can_open(connection.peer):
+        if session == 0 and not (self._session_limit.can_open(connection.peer) or self._make_room(connection)):
             connection.fail("sessions", "requested a new session, but this node has reached its session limit")
             return
         if session == 0:
@@ -178,12 +198,22 @@ class SessionManager:
         self._context.waiters.append(PendingConnect(connection, session, password, request.has_read_only_flag))
         self._scheduler.wake()
 
+    def _make_room(self, connection: Connection) -> bool:
+        """Propose the expiry of an abandoned session, and return whether there was one that had to give way."""
+        victim = self._session_limit.take_victim(_client_of(connection), self._context.auth_policy.has_users)
+        if victim is not None:
+            # The command fails if the client has reattached on another node, where it may have taken a lock.
+            self._writes.submit_now([commands.expire_session(victim, self._store.sessions[victim].epoch)], [None])
+        return victim is not None
+
     def finish_connect(self, pending: PendingConnect, error: int, body: bytes) -> None:
         """Respond to a connect request with the result of its create-session or attach command."""
         connection = pending.connection
         if not error:
             self._session_limit.on_opened(pending.session, connection.peer)
         if connection.state is not ConnectionState.OPENING:
+            if not error and not self._store.tree.ephemerals.get(pending.session):
+                self._session_limit.abandoned.add(pending.session, _client_of(connection))
             return
         self._connections.finish_handshake(connection)
         if error in (ErrorCode.SESSION_EXPIRED, ErrorCode.AUTH_FAILED):
@@ -210,6 +240,7 @@ class SessionManager:
     def session_opened(self, session: int, epoch: int) -> None:
         """Handle a session that was created or attached on any node."""
         self.expiry.add(session)
+        self._session_limit.abandoned.remove(session)
         connection = self._by_session.get(session)
         if connection is not None and connection.epoch != epoch:
             del self._by_session[session]

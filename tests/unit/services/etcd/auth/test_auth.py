@@ -338,7 +338,7 @@ class RecordingAuditSink:
         reason: str,
         details: object = None,
     ) -> None:
-        raise AssertionError("no authentication failure is expected in this test")
+        self.record(listener, principal, remote_address, operation, details, reason)
 
 
 def test_the_audit_log_names_the_user() -> None:
