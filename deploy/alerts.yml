@@ -33,6 +33,18 @@ groups:
           summary: "Shard {{ $labels.shard }} of {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
           description: "Requests for its objects fail. A majority of its replicas is down or partitioned."
           runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
+      # The last known expiry counts, because Prometheus cannot scrape a node whose admin certificate has expired.
+      - alert: QuorateCertificateExpired
+        expr: |
+          min by (cluster, instance) (last_over_time(quorate_certificate_expiry_timestamp_seconds[1h])) < time()
+            or min by (cluster, instance) (
+              last_over_time(quorate_ca_expiry_timestamp_seconds{kind!="first_trusted"}[1h])
+            ) < time()
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate or CA of {{ $labels.instance }} has expired"
+          description: "New connections fail. Install valid certificates. No restart is needed."
+          runbook: docs/operations/troubleshoot.md#certificates-are-refused-or-have-expired
       - alert: QuorateTransactionStuck
         expr: time() - max by (cluster, service, shard) (quorate_prepared_deadline_timestamp_seconds > 0) > 60
         for: 1m
@@ -221,3 +233,26 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Issue a new certificate and copy it to the node. No restart is needed."
           runbook: docs/operations/tls.md#renew-a-certificate
+      - alert: QuorateCaExpiring
+        expr: min by (cluster, instance) (quorate_ca_expiry_timestamp_seconds) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A root or intermediate CA of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Rotate the CA, which involves every client, or stop trusting it if nothing uses it."
+          runbook: docs/operations/tls.md#rotate-the-certificate-authority
+      - alert: QuorateRevocationListOutdated
+        expr: min by (cluster, instance) (quorate_crl_next_update_timestamp_seconds) - time() < 6 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "The revocation list of {{ $labels.instance }} is outdated, or will be within 6 hours"
+          description: "The list still applies, but may lack recent revocations. Install the CA's newest list."
+          runbook: docs/operations/tls.md#revoke-a-certificate
+      # A node may read a certificate before its key has been copied, and tries again five seconds later.
+      - alert: QuorateTlsReloadFailed
+        expr: max by (cluster, instance) (quorate_tls_reload_failed) == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} refuses its TLS files"
+          description: "It keeps the previous ones, but may not start again. Run `quorate doctor` to see why."
+          runbook: docs/operations/troubleshoot.md#certificates-are-refused-or-have-expired

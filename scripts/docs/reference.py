@@ -29,7 +29,7 @@ from quorate.client.objects.errors import ERROR_TYPES_BY_CODE
 from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
-from quorate.net.wire.admin import BackupStatus, GroupStatus, NodeStatus, QuotaStatus, RouterStatus
+from quorate.net.wire.admin import BackupStatus, CrlStatus, GroupStatus, NodeStatus, QuotaStatus, RouterStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
@@ -227,6 +227,8 @@ def node_metrics() -> Iterator[str]:
         routers=(router,),
         backup=BackupStatus(destination="", interval_s=0, last_success_s=0),
         certificate_expiry_s={"etcd": 0},
+        ca_expiries_s={"etcd": (0,)},
+        crls={"etcd": CrlStatus("", 0, 0)},
         quotas={"objects": QuotaStatus(0, 1, 1)},
         **leadership,
     )

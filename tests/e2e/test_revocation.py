@@ -11,14 +11,17 @@ import urllib.request
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 from click.testing import CliRunner
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from quorate.cli.main import main
+from quorate.common.security.ca import load_certificate
 from quorate.node.config.config import TlsConfig, render_config
 from tests.support.cli.certs import certs
-from tests.support.e2e.certificates import issue_certificates
+from tests.support.e2e.certificates import issue_certificates, with_validity
 from tests.support.e2e.cluster import Cluster, Node, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -89,7 +92,8 @@ def test_every_listener_drops_only_the_revoked_certificate(make_cluster: MakeClu
         shutil.copy(directory / "crl.pem", node.directory)
         node.send(signal.SIGHUP)
         node.wait_for_log("its certificate is revoked (CN=eve, serial ")
-        assert all(map(is_open, ann)) and not any(map(is_open, eve))
+        eventually(lambda: not any(map(is_open, eve)), "the revoked connections are closed")
+        assert all(map(is_open, ann))
     for address in addresses:
         connect(address, directory, "operator-ann").close()
         with pytest.raises(OSError):
@@ -144,3 +148,26 @@ def is_ready(node: Node) -> bool:
     with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{node.config.listen.admin}/readyz", timeout=5):
         return True
     return False
+
+
+def test_expired_certificate_is_refused_and_reported(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster, directory = make_cluster(1), tmp_path / "certs"
+    start_with_tls(cluster, directory)
+    certs(directory, "operator", "ann")
+    node, path = cluster.node(0), directory / "node-0.pem"
+    path.write_bytes(with_validity(directory, load_certificate(path), -2, -1).public_bytes(Encoding.PEM))
+    node.send(signal.SIGHUP)
+    node.wait_for_log("node-0.pem expired on")
+    for command in ("status", "doctor"):  # They connect with TLS, so the previous certificate is still in use.
+        assert "node 0 cannot reload its certificates" in " ".join(run(cluster, directory, command).split())
+    context = ssl.create_default_context(cafile=directory / "ca.pem")
+    context.load_cert_chain(directory / "operator-ann.pem", directory / "operator-ann.key")
+    with urlopen(f"https://{node.config.listen.admin}/metrics", context=context) as response:
+        metrics = response.read().decode()
+    assert 'quorate_tls_reload_failed{listener="peer"} 1.0' in metrics
+    assert 'quorate_ca_expiry_timestamp_seconds{kind="issuer",listener="peer"}' in metrics
+    assert 'quorate_crl_next_update_timestamp_seconds{listener="peer"}' in metrics
+    node.stop()
+    cluster.start_node(node)
+    assert node.exit_code() != 0
+    assert "cannot start: tls.cert" in node.log_text()

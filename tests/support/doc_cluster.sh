@@ -51,6 +51,18 @@ retry() {
     done
 }
 
+count_reloads() { grep -c 'reloaded the certificates of listen.admin' "node-$1.log" || :; }
+has_reloaded() { (($(count_reloads "$1") > $2)); }
+
+# Make every node reload its TLS files, and wait until it has accepted them.
+reload_nodes() {
+    local id count
+    for id in "${!node_pids[@]}"; do
+        count=$(count_reloads "$id")
+        kill -HUP "${node_pids[id]}" && retry has_reloaded "$id" "$count" || return
+    done
+}
+
 wait_until_ready() {
     local id
     for id; do

@@ -235,7 +235,7 @@ class Node:
         console = Console(
             authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit, connections
         )
-        diagnostics = DiagnosticsReporter(self._environment, self._security.tls, self._quiescence.live_peers)
+        diagnostics = DiagnosticsReporter(self._environment, self._quiescence.live_peers)
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),

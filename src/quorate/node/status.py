@@ -136,6 +136,9 @@ class StatusReporter:
             trusted_cas={listener: tuple(files.trusted_cas) for listener, files in tls.items()},
             crls=self._security.crl_status(),
             certificate_expiry_s={listener: files.expiry_s for listener, files in tls.items()},
+            issuer_expiries_s={listener: files.issuer_expiries_s for listener, files in tls.items()},
+            ca_expiries_s={listener: files.ca_expiries_s for listener, files in tls.items()},
+            tls_errors={listener: files.error for listener, files in tls.items() if files.error},
             event_loop_max_stall_ms=round(self._monitor.loop_lag.max_stall_ms, 3),
             endpoints={
                 "peer": str(config.listen.peer),

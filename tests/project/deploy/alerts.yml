@@ -54,6 +54,30 @@ tests:
           - {labels: '{alertname="QuorateNodeDown", cluster="shop"}', value: 3}
           - {labels: '{alertname="QuorateDown", cluster="shop"}', value: 1}
 
+  - name: Each node has another problem with its TLS files, and Prometheus loses db0 when its certificate expires
+    interval: 1m
+    input_series:
+      - {series: 'quorate_certificate_expiry_timestamp_seconds{instance="db0"}', values: "300x4 stale"}
+      - {series: 'quorate_ca_expiry_timestamp_seconds{instance="db1", kind="issuer"}', values: "300x20"}
+      - {series: 'quorate_ca_expiry_timestamp_seconds{instance="db2", kind="first_trusted"}', values: "300x20"}
+      - {series: 'quorate_ca_expiry_timestamp_seconds{instance="db2", kind="last_trusted"}', values: "9000000x20"}
+      - {series: 'quorate_crl_next_update_timestamp_seconds{instance="db3"}', values: "3600x20"}
+      - {series: 'quorate_tls_reload_failed{instance="db4", listener="peer"}', values: "1x20"}
+      - {series: 'quorate_tls_reload_failed{instance="healthy", listener="peer"}', values: "0x20"}
+      - {series: 'quorate_ca_expiry_timestamp_seconds{instance="healthy", kind="issuer"}', values: "9000000x20"}
+      - {series: 'quorate_crl_next_update_timestamp_seconds{instance="healthy"}', values: "86400x20"}
+    promql_expr_test:
+      - {expr: 'ALERTS{severity="critical"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="QuorateCertificateExpired", instance="db0"}', value: 1}
+          - {labels: '{alertname="QuorateCertificateExpired", instance="db1"}', value: 1}
+          - {labels: '{alertname="QuorateCaExpiring", instance="db1"}', value: 1}
+          - {labels: '{alertname="QuorateCaExpiring", instance="db2"}', value: 1}
+          - {labels: '{alertname="QuorateRevocationListOutdated", instance="db3"}', value: 1}
+          - {labels: '{alertname="QuorateTlsReloadFailed", instance="db4"}', value: 1}
+
   - name: All nodes are up, and every other alert condition holds
     interval: 1m
     input_series:

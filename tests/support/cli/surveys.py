@@ -21,7 +21,7 @@ class FakeCluster:
         self.statuses: dict[int, Any] = {
             node: make_node_status(node, ["127.0.0.1:1"] * nodes, voters=voters) for node in self.nodes
         }
-        healthy = Diagnostics(0, 0, tuple(self.nodes), {}, {}, free_bytes=1 << 40, fsync_ms=1.0)
+        healthy = Diagnostics(0, 0, tuple(self.nodes), free_bytes=1 << 40, fsync_ms=1.0)
         self.reports = dict.fromkeys(self.nodes, NodeReport(healthy, clock_offset_ms=(0, 2)))
         self.shards: list[ShardStatus] = []
         for group in self.statuses[0]["groups"]:

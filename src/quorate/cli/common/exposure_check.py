@@ -5,6 +5,7 @@ Every node serves all data, so a cluster is only as secure as its least protecte
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from types import MappingProxyType
 from typing import Final
@@ -25,6 +26,9 @@ _CONSEQUENCES: Final = MappingProxyType(
     }
 )
 """Maps each protection to what a listener allows without it, most serious first."""
+
+CRL_WARNING_S = 6 * 3_600
+"""Short, because some CAs issue a list every day. The alert `QuorateRevocationListOutdated` has the same threshold."""
 
 
 def weaker_listener_warnings(view: ClusterView) -> list[str]:
@@ -93,15 +97,32 @@ def crl_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
 
 
 def outdated_crl_warnings(statuses: Sequence[NodeStatus], now_s: float) -> list[str]:
-    """Return a message if a revocation list is past its next-update time."""
-    nodes = [
-        status.node
+    """Return a message if a revocation list is past its next-update time, or will be soon."""
+    due_s = {
+        status.node: min((crl.next_update_s or math.inf for crl in status.crls.values()), default=math.inf)
         for status in statuses
-        if any(crl.next_update_s is not None and crl.next_update_s < now_s for crl in status.crls.values())
-    ]
+    }
+    nodes = [node for node in due_s if due_s[node] < now_s + CRL_WARNING_S]
     if not nodes:
         return []
-    return [f"the revocation list of {format_nodes(nodes)} is past its next-update time: get a new one from its CA"]
+    state = "is past" if min(due_s.values()) < now_s else "will soon reach"
+    return [f"the revocation list of {format_nodes(nodes)} {state} its next-update time: get a new one from its CA"]
+
+
+def has_expired_certificate(status: NodeStatus, now_s: float) -> bool:
+    """Return whether an expired certificate or CA makes every new connection to one of the node's listeners fail."""
+    last_cas_s = [max(times) for times in status.ca_expiries_s.values() if times]
+    issuers_s = [expiry_s for times in status.issuer_expiries_s.values() for expiry_s in times]
+    return any(expiry_s < now_s for expiry_s in (*status.certificate_expiry_s.values(), *issuers_s, *last_cas_s))
+
+
+def reload_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Return messages about nodes that have refused their TLS files."""
+    return [
+        f"node {status.node} cannot reload its certificates, and would not start with these files: {error}"
+        for status in statuses
+        for error in sorted({*status.tls_errors.values()})
+    ]
 
 
 def _is_missing(protection: str, listener: str, protections: Collection[str]) -> bool:

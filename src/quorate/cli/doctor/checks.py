@@ -18,6 +18,7 @@ from quorate.cli.common.exposure_check import (
     crl_warnings,
     extra_ca_warnings,
     outdated_crl_warnings,
+    reload_warnings,
     weaker_listener_warnings,
 )
 from quorate.cli.common.tables import format_bytes
@@ -198,6 +199,7 @@ def _check_certificates(
     survey: Survey, own_expiries_s: Mapping[str, Sequence[float]], now_s: float
 ) -> Iterator[Finding]:
     yield from _missing_statuses(survey)
+    yield from _findings(Result.FAIL, reload_warnings(survey.view.statuses()))
     yield from _findings(Result.FAIL, crl_warnings(survey.view.statuses()))
     yield from _findings(Result.WARN, outdated_crl_warnings(survey.view.statuses(), now_s))
     renew, rotate = "renew it with `quorate certs`", "rotate the CA, or stop trusting it"
@@ -212,12 +214,13 @@ def _check_certificates(
             entries.append(("your own certificate (--cert)", renew, [min(expiries_s)]))
     with_tls = [status for status in survey.view.statuses() if status.certificate_expiry_s]
     entries += [(f"the certificate of node {s.node}", renew, [min(s.certificate_expiry_s.values())]) for s in with_tls]
-    if with_tls:
-        yield from _missing_diagnostics(survey)
-    for node, found in _diagnostics(survey).items():
-        entries += [(f"a CA of node {node}", rotate, times) for times in found.ca_expiries_s.values() if times]
-        if chain := [*itertools.chain(*found.intermediate_expiries_s.values())]:
-            entries.append((f"an intermediate CA of node {node}", rotate, [min(chain)]))
+    for status in with_tls:
+        trusted = dict.fromkeys(times for times in status.ca_expiries_s.values() if times)
+        entries += [(f"a CA of node {status.node}", rotate, times) for times in trusted]
+        issuers_s = [*itertools.chain(*status.issuer_expiries_s.values())]
+        if issuers_s and (min(issuers_s),) not in trusted:
+            name = f"an intermediate or root CA of the certificate of node {status.node}"
+            entries.append((name, "install a certificate whose CAs are valid for longer", [min(issuers_s)]))
     for name, advice, expiries_s in entries:
         if min(expiries_s) < now_s + EXPIRY_WARNING_S:
             result = Result.FAIL if max(expiries_s) < now_s + EXPIRY_FAILURE_S else Result.WARN

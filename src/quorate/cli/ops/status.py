@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 
 import click
 
@@ -26,7 +27,9 @@ from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.exposure_check import (
     crl_warnings,
     extra_ca_warnings,
+    has_expired_certificate,
     outdated_crl_warnings,
+    reload_warnings,
     weaker_listener_warnings,
 )
 from quorate.cli.common.tables import format_bytes, render_table
@@ -65,8 +68,8 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
     """Show the nodes and health of a running cluster.
 
     Exits with code 1 if a service has no leader with a confirmed quorum, or if a node is partitioned from the leader,
-    rejects writes, has diverged, or is less protected than its peers. Otherwise exits with code 0, even if a minority
-    of the nodes is stopped.
+    rejects writes, has diverged, has an expired certificate, or is less protected than its peers. Otherwise exits with
+    code 0, even if a minority of the nodes is stopped.
     """
     view = fetch_cluster_view(endpoints)
     click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view))
@@ -76,6 +79,7 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
         or view.divergence_warnings()
         or view.partition_warnings()
         or weaker_listener_warnings(view)
+        or any(has_expired_certificate(each, time.time()) for each in view.statuses())
     ):
         sys.exit(EXIT_FAILURE)
 
@@ -237,6 +241,10 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
         expiry_s = min(status.certificate_expiry_s.values(), default=math.inf)
         if expiry_s < time.time() + EXPIRY_WARNING_S:
             yield f"the certificate of node {status.node} {format_expiry(expiry_s, time.time())}: renew it"
+        ca_s = min(chain(*status.issuer_expiries_s.values(), *status.ca_expiries_s.values()), default=math.inf)
+        if ca_s < time.time() + EXPIRY_WARNING_S:
+            yield f"a CA of node {status.node} {format_expiry(ca_s, time.time())}: rotate it, or stop trusting it"
+    yield from reload_warnings(view.statuses())
     yield from weaker_listener_warnings(view)
     yield from extra_ca_warnings(view.statuses())
     yield from crl_warnings(view.statuses())

@@ -23,13 +23,13 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorate.common.security.certificate_identity import CertificateIdentity, IdentityKind
 from quorate.common.security.revocation import RevocationList, crl_number, format_serial
+from quorate.common.security.validity import is_issued_by
 
 CA_FILE_STEM: Final = "ca"
 """The CA's files are `ca.pem` and `ca.key`."""
@@ -146,11 +146,7 @@ class CertificateAuthority:
 
     def has_issued(self, certificate: x509.Certificate) -> bool:
         """Return whether this CA signed the certificate."""
-        try:
-            certificate.verify_directly_issued_by(self._certificate)
-        except (ValueError, TypeError, InvalidSignature):
-            return False
-        return True
+        return is_issued_by(certificate, self._certificate)
 
     def revoke(self, serials: Iterable[int]) -> int:
         """Add serial numbers to `crl.pem`, creating it if necessary, and return its number of entries.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, cast
@@ -46,6 +47,8 @@ class RevocationList:
             for entry in crl:
                 self._issuers.setdefault(entry.serial_number, []).append(issuer)
                 entries.add(f"{key_hash} {entry.serial_number:x}")
+        self.entries = frozenset(entries)
+        """Each revoked certificate, as the hash of its CA's key and its serial number."""
         self.count = len(entries)
         self.digest = hashlib.sha256("\n".join(sorted(entries)).encode()).hexdigest()
         """Identifies the set of revoked certificates. It does not change if a CA signs the same entries again."""
@@ -53,6 +56,10 @@ class RevocationList:
             (crl.next_update_utc.timestamp() for crl in self.lists if crl.next_update_utc is not None), default=None
         )
         """The earliest time by which a CA has promised a newer list, in Unix seconds."""
+
+    def is_outdated(self) -> bool:
+        """Return whether a CA has promised a newer list by now."""
+        return self.next_update_s is not None and self.next_update_s < time.time()
 
     def check_replaces(self, previous: Sequence[x509.CertificateRevocationList]) -> int:
         """Return how many certificates of known CAs only the `previous` lists revoke.

@@ -73,6 +73,19 @@ def peer_client_context(certificate: Path, key: Path, ca: Path) -> ssl.SSLContex
     return context
 
 
+def check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+    """Perform a handshake in memory, and raise `ssl.SSLError` if either side rejects the other's certificate."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    pending = [client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)]
+    while pending:
+        side = pending.pop(0)
+        try:
+            side.do_handshake()
+        except ssl.SSLWantReadError:
+            assert to_server.pending or to_client.pending, "the handshake makes no progress"
+            pending.append(side)
+
+
 def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     def reject_passphrase() -> NoReturn:
         # Without this callback, OpenSSL prompts on the terminal, or fails with "Invalid argument" if there is none.

@@ -331,6 +331,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Maps each listener that has `tls.crl` to the revocation list in force."""
     certificate_expiry_s: Mapping[str, float] = {}
     """Maps each listener to the expiry time of its certificate, in Unix time."""
+    issuer_expiries_s: Mapping[str, tuple[float, ...]] = {}
+    """Maps each listener to the expiry times of the intermediate and root CAs on which its certificate depends."""
+    ca_expiries_s: Mapping[str, tuple[float, ...]] = {}
+    """Maps each listener to the expiry times of the CAs that it trusts."""
+    tls_errors: Mapping[str, str] = {}
+    """Maps each listener that has refused the current content of its certificate, key or CA file to the reason."""
     event_loop_max_stall_ms: float = 0.0
     endpoints: Mapping[str, str] = {}
 
@@ -369,9 +375,6 @@ class Diagnostics(msgspec.Struct, frozen=True):
     """The node's Unix time when it received the request and when it responded."""
     live_peers: tuple[int, ...]
     """The peers whose heartbeats reach the node."""
-    ca_expiries_s: Mapping[str, tuple[float, ...]]
-    intermediate_expiries_s: Mapping[str, tuple[float, ...]]
-    """Map each listener to the expiry times of the CAs that it trusts, and of those in its certificate chain."""
     free_bytes: int | None = None
     fsync_ms: float | None = None
     disk_error: str | None = None

@@ -14,13 +14,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import statistics
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.wire.admin import Diagnostics
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.security.tls_reloader import TlsFiles
 
 PROBE_FILE: Final = "disk-probe"
 PROBE_BYTES: Final = 4096
@@ -43,16 +42,14 @@ class _ProbeResult(NamedTuple):
 
 
 class DiagnosticsReporter:
-    """Reports a node's disk latency, free space, clock, CA expiry times and the peers that it hears from."""
+    """Reports a node's disk latency, free space, clock and the peers that it hears from."""
 
     def __init__(
         self,
         environment: NodeEnvironment,
-        tls: Mapping[str, TlsFiles],
         live_peers: Callable[[], list[int]],
     ) -> None:
         self._environment = environment
-        self._tls = tls
         self._live_peers = live_peers
         self._probe: asyncio.Future[_ProbeResult] | None = None
         self._next_probe_s = 0.0
@@ -66,13 +63,10 @@ class DiagnosticsReporter:
         probe = self._probe
         await asyncio.wait([probe], timeout=PROBE_TIMEOUT_S)
         disk = probe.result() if probe.done() else _ProbeResult(error=f"no result within {PROBE_TIMEOUT_S:g} s")
-        tls = self._tls.items()
         response = Diagnostics(
             received_ms=received_ms,
             responded_ms=self._environment.wall_ms(),
             live_peers=tuple(self._live_peers()),
-            ca_expiries_s={listener: tuple(files.ca_expiries_s) for listener, files in tls},
-            intermediate_expiries_s={listener: tuple(files.intermediate_expiries_s) for listener, files in tls},
             free_bytes=disk.free_bytes,
             fsync_ms=disk.fsync_ms,
             disk_error=disk.error,

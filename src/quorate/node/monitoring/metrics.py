@@ -292,6 +292,44 @@ def _create_collector(
     return NodeCollector()
 
 
+def _tls_metrics(status: NodeStatus) -> Iterator[Metric]:
+    from prometheus_client.metrics_core import GaugeMetricFamily
+
+    expiry = GaugeMetricFamily(
+        "quorate_certificate_expiry_timestamp_seconds",
+        "Expiry of the listener's certificate, in Unix time.",
+        labels=["listener"],
+    )
+    ca_expiry = GaugeMetricFamily(
+        "quorate_ca_expiry_timestamp_seconds",
+        "Expiry of a CA, in Unix time. The kind `issuer` is the first to expire of the intermediate and root CAs of "
+        "the listener's certificate. `first_trusted` and `last_trusted` are the first and last of its trusted CAs.",
+        labels=["listener", "kind"],
+    )
+    next_update = GaugeMetricFamily(
+        "quorate_crl_next_update_timestamp_seconds",
+        "When the listener's revocation list becomes outdated, in Unix time.",
+        labels=["listener"],
+    )
+    failed = GaugeMetricFamily(
+        "quorate_tls_reload_failed",
+        "1 while the listener refuses the current content of its certificate, key, CA file or revocation list.",
+        labels=["listener"],
+    )
+    for listener, expiry_s in status.certificate_expiry_s.items():
+        expiry.add_metric([listener], expiry_s)
+        if issuers_s := status.issuer_expiries_s.get(listener):
+            ca_expiry.add_metric([listener, "issuer"], min(issuers_s))
+        if trusted_s := status.ca_expiries_s.get(listener):
+            ca_expiry.add_metric([listener, "first_trusted"], min(trusted_s))
+            ca_expiry.add_metric([listener, "last_trusted"], max(trusted_s))
+        crl = status.crls.get(listener)
+        if crl is not None and crl.next_update_s is not None:
+            next_update.add_metric([listener], crl.next_update_s)
+        failed.add_metric([listener], listener in status.tls_errors or (crl is not None and bool(crl.error)))
+    yield from (expiry, ca_expiry, next_update, failed)
+
+
 def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
     from prometheus_client.metrics_core import GaugeMetricFamily, InfoMetricFamily
 
@@ -301,15 +339,7 @@ def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
         yield GaugeMetricFamily(f"quorate_{name}", help_text, float(getattr(status, key)))
     longest_s = status.event_loop_max_stall_ms / 1000
     yield GaugeMetricFamily("quorate_event_loop_max_stall_seconds", "Longest event loop stall.", longest_s)
-    expiry = GaugeMetricFamily(
-        "quorate_certificate_expiry_timestamp_seconds",
-        "Expiry of the listener's certificate, in Unix time.",
-        None,
-        ["listener"],
-    )
-    for listener, expiry_s in status.certificate_expiry_s.items():
-        expiry.add_metric([listener], expiry_s)
-    yield expiry
+    yield from _tls_metrics(status)
     states = GaugeMetricFamily(
         "quorate_state", "1 for the state that the node is in, 0 for the others.", None, ["state"]
     )

@@ -74,7 +74,7 @@ class SecurityContext:
             if tls.crl not in self.crls:
                 assert self.disk is not None
                 self.crls[tls.crl] = CrlFile(tls.crl, self.config, self.disk)
-            self.crls[tls.crl].enforce(listener, files.credentials)
+            self.crls[tls.crl].enforce(files)
         self.tls[listener] = files
         if self.audit is not None:
             files.credentials.on_rejected = partial(self.audit.record_rejected_connection, listener)
@@ -86,8 +86,17 @@ class SecurityContext:
     def reload(self, *, force: bool = True) -> list[str]:
         """Reload the TLS files and tokens, and return the errors. Without `force`, skip unchanged TLS files."""
         errors = self.authorizer.refresh()
-        errors += [error for crl in self.crls.values() if (error := crl.refresh(force=force))]
-        return errors + [error for files in self.tls.values() if (error := files.refresh(force=force))]
+        # The lists come first, so that a revoked certificate is refused. A list that omits a CA is accepted only once
+        # no listener trusts that CA any more, so a refused list gets another attempt after the certificates.
+        should_retry = False
+        for crl in self.crls.values():
+            should_retry |= bool(crl.refresh(force=force, logs_error=False))
+        for files in self.tls.values():
+            previous = files.loaded
+            errors.append(files.refresh(force=force))
+            should_retry |= files.loaded is not previous
+        errors += [crl.refresh(force=True) for crl in self.crls.values() if crl.error and should_retry]
+        return [error for error in errors if error]
 
     async def reload_forever(self, reload_event: asyncio.Event) -> None:
         """Reload certificates and tokens every few seconds, and immediately when `reload_event` is set.

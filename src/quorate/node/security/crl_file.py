@@ -13,15 +13,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import time
 import zlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.wire.admin import CrlStatus
 from quorate.node.config.config import NodeConfig
-from quorate.node.security.tls_reloader import stat_files
+from quorate.node.security.tls_reloader import TlsFiles, stat_files
 from quorate.storage.datadir.atomic_rename import replace_file
 from quorate.storage.disk.api import Disk
 
@@ -42,17 +40,22 @@ class CrlFile:
         # The file of `cert` can include the intermediate CA that issues the cluster's certificates.
         self._ca_paths = sorted({file for tls in sections for file in (tls.ca, tls.client_ca, tls.cert) if file})
         self._file_stats = stat_files([path, *self._ca_paths])
+        self.listeners: dict[str, TlsFiles] = {}
         self._list = self._load(None)
         self._save_copy()
-        self._error = ""
-        self.listeners: dict[str, TlsCredentials] = {}
+        self.error = ""
+        """Why the current content of the file is refused, if it is."""
 
-    def enforce(self, listener: str, credentials: TlsCredentials) -> None:
-        """Make a listener reject the certificates in this list and in its later versions."""
-        self.listeners[listener] = credentials
-        credentials.update_revocations(self._list.rejection_reason)
+    def enforce(self, files: TlsFiles) -> None:
+        """Make a listener reject the certificates in this list and in its later versions.
 
-    def refresh(self, *, force: bool = False) -> str:
+        Raises OSError if the listener's own certificate is one of them.
+        """
+        files.credentials.update_revocations(self._list.rejection_reason)
+        files.check_not_revoked(files.loaded)
+        self.listeners[files.listener] = files
+
+    def refresh(self, *, force: bool = False, logs_error: bool = True) -> str:
         """Reload the list if it or a CA has changed, or if `force` is set.
 
         If it is unusable, keep the old one, and log and return the error. Otherwise return an empty string.
@@ -62,14 +65,15 @@ class CrlFile:
             return ""
         self._file_stats = file_stats
         try:
-            self._list, self._error = self._load(self._list), ""
+            self._list, self.error = self._load(self._list), ""
         except OSError as error:
-            _log.error("cannot reload the revocation list, keeping the previous one: %s", error)
-            self._error = str(error)
-            return self._error
+            if logs_error:
+                _log.error("cannot reload the revocation list, keeping the previous one: %s", error)
+            self.error = str(error)
+            return self.error
         _log.info("reloaded the revocation list %s, revoked certificates: %d", self._path, self._list.count)
-        for credentials in self.listeners.values():
-            credentials.update_revocations(self._list.rejection_reason)
+        for files in self.listeners.values():
+            files.credentials.update_revocations(self._list.rejection_reason)
         self._save_copy()
         return ""
 
@@ -79,7 +83,7 @@ class CrlFile:
             digest=self._list.digest,
             revoked=self._list.count,
             next_update_s=self._list.next_update_s,
-            error=self._error,
+            error=self.error,
         )
 
     def _load(self, previous: RevocationList | None) -> RevocationList:
@@ -91,6 +95,9 @@ class CrlFile:
         for path in self._ca_paths:
             with contextlib.suppress(OSError, ValueError):  # `TlsFiles` reports it if a listener uses the file.
                 authorities += x509.load_pem_x509_certificates(path.read_bytes())
+        # A listener that has refused its new files still trusts the previous CAs, so their revocations must stay.
+        for files in self.listeners.values():
+            authorities += files.loaded.authorities + files.loaded.issuers
         try:
             revocations = RevocationList(self._path, authorities)
             dropped = (
@@ -100,9 +107,13 @@ class CrlFile:
             )
         except RevocationListError as error:
             raise OSError(f"tls.crl: {error}") from error
+        # An outdated list is better than none, and must not delay a revocation, so only a useless one is refused.
+        adds_nothing = previous is not None and not previous.is_outdated() and revocations.entries <= previous.entries
+        if adds_nothing and revocations.is_outdated():
+            raise OSError(f"tls.crl: {self._path} is past its next-update time: install the CA's newest list")
         if dropped:
             _log.warning("the revocation list %s no longer revokes %d of its previous entries", self._path, dropped)
-        if revocations.next_update_s is not None and revocations.next_update_s < time.time():
+        if revocations.is_outdated():
             _log.warning("the revocation list %s is past its next-update time, but still applies", self._path)
         return revocations
 

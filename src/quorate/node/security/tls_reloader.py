@@ -1,18 +1,24 @@
-"""Loads the TLS certificates, keys and shared secret of a node, and reloads the TLS files when they change."""
+"""Loads the TLS certificates, keys and shared secret of a node, and reloads the TLS files when they change.
+
+Files that would break connections are refused: a node does not start with them, and a running node keeps its previous
+ones. On Kubernetes all nodes share one Secret, so a bad update would otherwise stop all of them together.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import enum
 import hashlib
 import logging
 import ssl
+import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from quorate.common.security.certificate_identity import CertificateIdentity
-from quorate.net.tls.contexts import EncryptedKeyError, peer_client_context, server_context
+from quorate.net.tls.contexts import EncryptedKeyError, check_handshake, peer_client_context, server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.security import TlsConfig, is_loopback
@@ -24,6 +30,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 MIN_SECRET_BYTES: Final = 32
+_DATE_ADVICE: Final = "install a valid certificate, or correct this machine's clock"
 
 
 class ClientCertPolicy(enum.Enum):
@@ -37,16 +44,38 @@ class ClientCertPolicy(enum.Enum):
     """Peer nodes, which need a certificate signed by `ca`."""
 
 
+@dataclass(frozen=True, slots=True)
+class NodeRequirements:
+    """The conditions under which the other nodes accept a certificate."""
+
+    identity: CertificateIdentity
+    ca: Path
+
+
+@dataclass(frozen=True, slots=True)
+class Certificates:
+    """The certificates in one version of a listener's TLS files."""
+
+    chain: list[Certificate]
+    """The listener's own certificate, and those that follow it in its file."""
+    issuers: list[Certificate]
+    """The CAs on which the own certificate depends, as far as the node has their certificates."""
+    authorities: list[Certificate]
+    """The CAs whose certificates the listener accepts."""
+
+
 def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
     """Load a listener's files, or return None if it uses plaintext. Raises OSError, naming the unusable setting."""
     tls = config.tls_for(listener)
     if tls is None:
         return None
+    # The peer listener's checks apply to all listeners that share its certificate. Otherwise they would accept a
+    # certificate from a foreign CA, which only the peer listener can recognize.
+    peer_tls, node = config.tls_for("peer"), None
+    if peer_tls is not None and peer_tls.ca is not None and peer_tls.cert == tls.cert:
+        node = NodeRequirements(CertificateIdentity(config.cluster, "node", str(config.node)), peer_tls.ca)
     if listener == "peer":
-        identity = CertificateIdentity(config.cluster, "node", str(config.node))
-        return TlsFiles(
-            listener, tls, ClientCertPolicy.NODES, allows_plaintext="peer" in config.insecure, identity=identity
-        )
+        return TlsFiles(listener, tls, ClientCertPolicy.NODES, allows_plaintext="peer" in config.insecure, node=node)
     # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is allowed.
     is_local_admin = listener == "admin" and is_loopback(config.listen.admin.host)
     return TlsFiles(
@@ -55,6 +84,7 @@ def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
         ClientCertPolicy.ADMINS if listener == "admin" else ClientCertPolicy.CLIENTS,
         allows_plaintext=is_local_admin or listener in config.insecure,
         protocols=SERVICES[listener].alpn if listener in SERVICES else (),
+        node=node,
     )
 
 
@@ -87,26 +117,43 @@ class TlsFiles:
         *,
         allows_plaintext: bool = False,
         protocols: tuple[str, ...] = (),
-        identity: CertificateIdentity | None = None,
+        node: NodeRequirements | None = None,
     ) -> None:
-        """Load the files. If `identity` is given, the certificate must be issued to it.
-
-        Raises OSError, naming the setting, if a file is unusable.
-        """
+        """Load the files. Raises OSError, naming the setting, if a file is unusable."""
         self.listener = listener
         self._tls = tls
         self._policy = policy
         self._protocols = protocols
-        self._identity = identity
+        self._node = node
         self._file_stats = self._stat_files()
-        context, is_trusted, self.client_context = self._load_contexts()
+        self.loaded = self._read_certificates()
+        """The version in force."""
+        context, self.client_context = self._load_contexts(self.loaded)
         """`client_context` is for this node's outgoing peer connections."""
-        self.expiry_s, *self.intermediate_expiries_s = _read_expiries("cert", tls.cert)
-        """When the certificate and the rest of its chain expire, in Unix seconds."""
-        self.ca_expiries_s = _read_expiries("ca", self._ca_path)
-        self.credentials = TlsCredentials(context, allows_plaintext=allows_plaintext, is_trusted=is_trusted)
-        self.trusted_cas = _fingerprints(context)
+        self.credentials = TlsCredentials(
+            context, allows_plaintext=allows_plaintext, is_trusted=_create_trust_check(self.loaded)
+        )
+        self.error = ""
+        """Why the current content of the files is refused, if it is."""
+        self._should_retry = False
+
+    @property
+    def expiry_s(self) -> float:
+        """When the certificate expires, in Unix seconds."""
+        return self.loaded.chain[0].not_valid_after_utc.timestamp()
+
+    @property
+    def issuer_expiries_s(self) -> tuple[float, ...]:
+        return tuple(ca.not_valid_after_utc.timestamp() for ca in self.loaded.issuers)
+
+    @property
+    def ca_expiries_s(self) -> tuple[float, ...]:
+        return tuple(ca.not_valid_after_utc.timestamp() for ca in self.loaded.authorities)
+
+    @property
+    def trusted_cas(self) -> list[str]:
         """SHA-256 fingerprints of the CAs whose certificates the listener accepts."""
+        return sorted({hashlib.sha256(_to_der(ca)).hexdigest() for ca in self.loaded.authorities})
 
     @property
     def _ca_path(self) -> Path | None:
@@ -118,38 +165,65 @@ class TlsFiles:
         If they are unusable, keep the old ones, and log and return the error. Otherwise return an empty string.
         """
         file_stats = self._stat_files()
-        if file_stats == self._file_stats and not force:
+        is_requested = force or file_stats != self._file_stats
+        if not is_requested and not self._should_retry and (self.error or self._is_still_valid()):
             return ""
-        self._file_stats = file_stats
+        # A certificate can become valid without a change to its file, so the cheap checks are repeated. Building the
+        # contexts blocks the event loop for about 5 ms each, and would only fail again.
+        self._file_stats, self._should_retry = file_stats, True
         try:
-            context, is_trusted, client_context = self._load_contexts()
-            ca_expiries_s = _read_expiries("ca", self._ca_path)
-            self.expiry_s, *self.intermediate_expiries_s = _read_expiries("cert", self._tls.cert)
+            loaded = self._read_certificates()
+            self.check_not_revoked(loaded)
+            self._should_retry = False
+            context, client_context = self._load_contexts(loaded)
+            if self._stat_files() != file_stats:  # The contexts may not hold the content that was validated.
+                raise OSError("[tls]: the files changed while they were being read")
         except OSError as error:
-            _log.error(
-                "cannot reload the certificates of listen.%s, keeping the previous ones: %s", self.listener, error
-            )
+            if is_requested or str(error) != self.error:
+                _log.error(
+                    "cannot reload the certificates of listen.%s, keeping the previous ones: %s", self.listener, error
+                )
+            self.error = str(error)
             return f"listen.{self.listener}: {error}"
-        self.client_context = client_context
-        self.ca_expiries_s = ca_expiries_s
-        self.trusted_cas = _fingerprints(context)
-        self.credentials.update(context, is_trusted)
+        self.loaded, self.client_context, self.error = loaded, client_context, ""
+        self.credentials.update(context, _create_trust_check(loaded))
         _log.info("reloaded the certificates of listen.%s", self.listener)
         return ""
 
-    def _stat_files(self) -> list[tuple[int, int, int] | None]:
-        return stat_files([self._tls.cert, self._tls.key, self._ca_path])
+    def check_not_revoked(self, loaded: Certificates) -> None:
+        """Raise OSError if the revocation list in force has this version's certificate."""
+        if (reason := self.credentials.revocation_reason(_to_der(loaded.chain[0]))) is not None:
+            raise OSError(f"tls.cert: {self._tls.cert} cannot be used, because {reason}: issue a new one")
 
-    def _load_contexts(self) -> tuple[ssl.SSLContext, Callable[[bytes], bool], ssl.SSLContext | None]:
-        """Return the server context, the trust check and, for the peer listener, the client context. Raises OSError."""
-        tls, ca_path = self._tls, self._ca_path
+    def _is_still_valid(self) -> bool:
+        last_ca_s = max(self.ca_expiries_s, default=self.expiry_s)
+        is_revoked = self.credentials.revocation_reason(_to_der(self.loaded.chain[0])) is not None
+        return not is_revoked and time.time() <= min(self.expiry_s, last_ca_s, *self.issuer_expiries_s)
+
+    def _stat_files(self) -> list[tuple[int, int, int] | None]:
+        return stat_files([self._tls.cert, self._tls.key, self._ca_path, self._node.ca if self._node else None])
+
+    def _read_certificates(self) -> Certificates:
+        """Read the certificates, and check their dates and their purpose. Raises OSError."""
+        from quorate.common.security.validity import find_issuers  # slow to import, and most nodes do not use TLS
+
+        tls, ca_path, node = self._tls, self._ca_path, self._node
         ca_key = "client_ca" if self._policy is ClientCertPolicy.CLIENTS else "ca"
-        for name, path in (("cert", tls.cert), ("key", tls.key), (ca_key, ca_path)):
+        for name, path in (("cert", tls.cert), ("key", tls.key), (ca_key, ca_path), ("ca", node.ca if node else None)):
             try:
                 if path is not None:
                     path.read_bytes()
             except OSError as error:
                 raise OSError(f"tls.{name}: {path} cannot be read: {error.strerror}") from error
+        chain = _parse_file("cert", tls.cert)
+        authorities = [] if ca_path is None else _read_authorities(ca_key, ca_path)
+        issuers = find_issuers(chain, authorities if node is None else _read_authorities("ca", node.ca))
+        _check_server_certificate(tls.cert, chain[0], issuers)
+        return Certificates(chain, issuers, authorities)
+
+    def _load_contexts(self, loaded: Certificates) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
+        """Return the server context and, for the peer listener, the client context. Raises OSError."""
+        tls, ca_path = self._tls, self._ca_path
         verify_mode = ssl.CERT_OPTIONAL if self._policy is ClientCertPolicy.ADMINS else ssl.CERT_REQUIRED
         try:
             context = server_context(tls.cert, tls.key, ca_path, verify_mode=verify_mode, protocols=self._protocols)
@@ -168,12 +242,9 @@ class TlsFiles:
                 "certificate"
             ) from error
         check_file_permissions("tls.key", tls.key)
-        try:
-            if self._identity is not None:
-                _check_identity(tls.cert, self._identity)
-            return context, _create_trust_check(ca_path, tls.cert), client_context
-        except ValueError as error:  # OpenSSL accepts some certificates that `cryptography` rejects
-            raise OSError(f"tls.{ca_key}: {ca_path} contains no readable certificate: {error}") from error
+        if self._node is not None:
+            _check_node_certificate(tls, loaded.chain[0], self._node)
+        return context, client_context
 
 
 def stat_files(paths: Iterable[Path | None]) -> list[tuple[int, int, int] | None]:
@@ -188,47 +259,86 @@ def stat_files(paths: Iterable[Path | None]) -> list[tuple[int, int, int] | None
     return stats
 
 
-def _fingerprints(context: ssl.SSLContext) -> list[str]:
-    return sorted(hashlib.sha256(der).hexdigest() for der in context.get_ca_certs(binary_form=True))
+def _to_der(certificate: Certificate) -> bytes:
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    return certificate.public_bytes(Encoding.DER)
 
 
-def _check_identity(path: Path, identity: CertificateIdentity) -> None:
-    """Raise OSError unless the certificate is issued to `identity`, because the other nodes would reject it."""
-    from quorate.common.security.ca import identity_of  # slow to import, and most nodes do not use TLS
+def _parse_file(key: str, path: Path) -> list[Certificate]:
+    """Parse the file of `tls.KEY`. Raises OSError if that fails, even if OpenSSL accepts the file."""
+    from cryptography import x509
 
-    actual = identity_of(_load_certificate(path))
+    content = path.read_bytes()
+    if b"-----BEGIN " not in content:
+        raise OSError(f"[tls]: the files must be in PEM format, but that of tls.{key} is not: {path}")
+    try:
+        return x509.load_pem_x509_certificates(content)
+    except (ValueError, x509.InvalidVersion) as error:
+        problem = "does not contain a certificate" if key == "cert" else "contains no readable certificate"
+        raise OSError(f"tls.{key}: {path} {problem}: {error}") from error
+
+
+def _read_authorities(key: str, path: Path) -> list[Certificate]:
+    """Parse a file of CAs. Raises OSError unless one is valid now. The others may belong to a rotation."""
+    from quorate.common.security.validity import date_problem
+
+    authorities = _parse_file(key, path)
+    if all(map(date_problem, authorities)):
+        newest = max(authorities, key=lambda ca: ca.not_valid_after_utc)
+        raise OSError(f"tls.{key}: the CA in {path} {date_problem(newest)}: {_DATE_ADVICE}")
+    return authorities
+
+
+def _check_server_certificate(path: Path, certificate: Certificate, issuers: list[Certificate]) -> None:
+    """Raise OSError if clients would reject the certificate, whichever CAs they trust."""
+    from cryptography import x509
+
+    from quorate.common.security.validity import allows_server_use, date_problem
+
+    if problem := date_problem(certificate):
+        raise OSError(f"tls.cert: {path} {problem}: {_DATE_ADVICE}")
+    try:
+        for ca in issuers:
+            if problem := date_problem(ca):
+                name = ca.subject.rfc4514_string()
+                raise OSError(f"tls.cert: {path} depends on the CA {name}, which {problem}: {_DATE_ADVICE}")
+        if not allows_server_use(certificate):
+            raise OSError(f"tls.cert: {path} is not for servers: use a certificate from `quorate certs node`")
+    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+        raise OSError(f"tls.cert: {path} is malformed: {error}") from error
+
+
+def _check_node_certificate(tls: TlsConfig, certificate: Certificate, node: NodeRequirements) -> None:
+    """Raise OSError if another node with the same CAs would reject the certificate."""
+    from quorate.common.security.ca import identity_of
+
+    actual, identity = identity_of(certificate), node.identity
     if actual != identity:
         raise OSError(
-            f"tls.cert: {path} is issued to {'no cluster identity' if actual is None else actual.uri}, but the other "
-            f"nodes require the URI {identity.uri} among its subject alternative names: create such a certificate "
-            f"with `quorate certs node {identity.name} HOST`"
+            f"tls.cert: {tls.cert} is issued to {'no cluster identity' if actual is None else actual.uri}, but the "
+            f"other nodes require the URI {identity.uri} among its subject alternative names: create such a "
+            f"certificate with `quorate certs node {identity.name} HOST`"
+        )
+    digests = tuple(hashlib.sha256(path.read_bytes()).digest() for path in (tls.cert, tls.key, node.ca))
+    if problem := _handshake_problem(tls.cert, tls.key, node.ca, digests):
+        raise OSError(
+            f"tls.cert: nodes that trust {node.ca} would reject {tls.cert} ({problem}): it must be issued by a CA in "
+            "tls.ca, be followed by its intermediate CAs, and allow both server and client authentication"
         )
 
 
-def _read_expiries(key: str, path: Path | None) -> list[float]:
-    """Return when each certificate in the file of `tls.KEY` expires, in Unix seconds. Raises OSError."""
-    from quorate.common.security.ca import (  # slow to import, and most nodes do not use TLS
-        CertificateError,
-        read_expiries,
-    )
+@lru_cache(maxsize=1)
+def _handshake_problem(cert: Path, key: Path, ca: Path, digests: tuple[bytes, ...]) -> str:
+    """Return why two nodes with these files could not connect, or an empty string.
 
+    All listeners usually have the same files, so the result is reused while the files have these `digests`.
+    """
     try:
-        return [] if path is None else read_expiries(path)
-    except CertificateError as error:
-        raise OSError(f"tls.{key}: {error}") from error
-
-
-def _load_certificate(path: Path) -> Certificate:
-    """Load a certificate. Raises OSError if it cannot be parsed, even if OpenSSL accepts it."""
-    from quorate.common.security.ca import (  # slow to import, and most nodes do not use TLS
-        CertificateError,
-        load_certificate,
-    )
-
-    try:
-        return load_certificate(path)
-    except CertificateError as error:
-        raise OSError(f"tls.cert: {error}") from error
+        check_handshake(server_context(cert, key, ca), peer_client_context(cert, key, ca))
+    except ssl.SSLError as error:
+        return str(getattr(error, "verify_message", None) or error.reason)
+    return ""
 
 
 def check_file_permissions(setting: str, path: Path) -> None:
@@ -237,31 +347,24 @@ def check_file_permissions(setting: str, path: Path) -> None:
         raise OSError(f"{setting}: {path} is accessible to every user of this machine: run chmod 600 {path}")
 
 
-def _create_trust_check(ca_path: Path | None, cert_path: Path) -> Callable[[bytes], bool]:
+def _create_trust_check(loaded: Certificates) -> Callable[[bytes], bool]:
     """Return a function that checks whether a DER certificate is directly signed by a trusted CA.
 
-    These are the CAs in `ca_path`, and the intermediate CAs in this node's own chain that lead to one of them. A
+    These are the listener's CAs, and the intermediate CAs in this node's own chain that lead to one of them. A
     certificate of any other intermediate CA fails this check. Its client is disconnected, reconnects, and is fully
     verified in the new handshake.
     """
-    if ca_path is None:
+    if not loaded.authorities:
         return lambda _: True
-    from cryptography import x509  # slow to import, and most nodes do not use TLS
-    from cryptography.exceptions import InvalidSignature
+    from cryptography import x509
 
-    ca_certificates = x509.load_pem_x509_certificates(ca_path.read_bytes())
+    from quorate.common.security.validity import is_issued_by
+
+    trusted = [*loaded.authorities]
 
     def has_trusted_issuer(certificate: Certificate) -> bool:
-        for ca_certificate in ca_certificates:
-            try:
-                certificate.verify_directly_issued_by(ca_certificate)
-            except (ValueError, TypeError, InvalidSignature):
-                continue
-            return True
-        return False
+        return any(is_issued_by(certificate, ca) for ca in trusted)
 
-    with contextlib.suppress(ValueError):  # `_read_expiries` reports it, and names the right setting.
-        for intermediate in reversed(x509.load_pem_x509_certificates(cert_path.read_bytes())[1:]):
-            if has_trusted_issuer(intermediate):
-                ca_certificates.append(intermediate)
+    for intermediate in filter(has_trusted_issuer, reversed(loaded.chain[1:])):
+        trusted.insert(0, intermediate)  # It may be the issuer of the next one.
     return lambda der: has_trusted_issuer(x509.load_der_x509_certificate(der))

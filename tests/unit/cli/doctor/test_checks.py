@@ -19,6 +19,10 @@ from tests.support.cli.surveys import FakeCluster
 DAY_S = 86_400
 
 
+def set_tls(cluster: FakeCluster, **fields: object) -> None:
+    cluster.statuses[2].update(certificate_expiry_s={"peer": 999 * DAY_S}, **fields)
+
+
 def problems(cluster: FakeCluster, own_expiries_s: dict[str, list[float]] | None = None) -> dict[str, Result]:
     checks = run_checks(cluster.survey(), own_expiries_s or {}, now_s=0)
     return {check.name: check.result for check in checks if check.result > Result.OK}
@@ -54,9 +58,10 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("version", Result.WARN, lambda c: c.statuses[2].update(version="0.2.0")),
         ("version", Result.FAIL, lambda c: [c.group(n).update(frontend={"code_hash": 1 + n // 2}) for n in c.nodes]),
         ("certificates", Result.FAIL, lambda c: c.statuses[2].update(certificate_expiry_s={"peer": DAY_S})),
-        ("certificates", Result.FAIL, lambda c: c.set_diagnostics(2, ca_expiries_s={"peer": (DAY_S,)})),
-        ("certificates", Result.WARN, lambda c: c.set_diagnostics(2, ca_expiries_s={"peer": (DAY_S, 99 * DAY_S)})),
-        ("certificates", Result.FAIL, lambda c: c.set_diagnostics(2, intermediate_expiries_s={"peer": (DAY_S,)})),
+        ("certificates", Result.FAIL, lambda c: set_tls(c, ca_expiries_s={"peer": (DAY_S,)})),
+        ("certificates", Result.FAIL, lambda c: set_tls(c, tls_errors={"peer": "tls.cert: node.pem expired"})),
+        ("certificates", Result.WARN, lambda c: set_tls(c, ca_expiries_s={"peer": (DAY_S, 99 * DAY_S)})),
+        ("certificates", Result.FAIL, lambda c: set_tls(c, issuer_expiries_s={"peer": (DAY_S,)})),
         ("disk-latency", Result.WARN, lambda c: c.set_diagnostics(2, fsync_ms=20)),
         ("disk-latency", Result.FAIL, lambda c: c.set_diagnostics(2, fsync_ms=200)),
         ("free-space", Result.WARN, lambda c: c.set_diagnostics(2, free_bytes=500 << 20)),
@@ -91,9 +96,8 @@ def test_own_certificate_is_checked() -> None:
 
 def test_checks_that_need_diagnostics_are_unknown_without_them() -> None:
     cluster = FakeCluster()
-    cluster.statuses[2]["certificate_expiry_s"] = {"peer": 99 * DAY_S}
     cluster.reports[2] = NodeReport(None, "timed out")
-    names = ("certificates", "disk-latency", "free-space", "clock-skew")
+    names = ("disk-latency", "free-space", "clock-skew")
     assert problems(cluster) == dict.fromkeys(names, Result.UNKNOWN)
 
 

@@ -16,7 +16,7 @@ def test_flood_of_requests_leaves_the_disk_to_the_wal(sync_s: float) -> None:
     environment = Mock(wall_ms=lambda: 0, clock=lambda: idle_s + sum(syncs))
     environment.disk.free_bytes = lambda: 0
     environment.disk.open.return_value.sync = lambda: syncs.append(sync_s)
-    diagnostics = DiagnosticsReporter(environment, {}, list)
+    diagnostics = DiagnosticsReporter(environment, list)
 
     async def flood() -> None:
         nonlocal idle_s

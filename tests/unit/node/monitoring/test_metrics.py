@@ -237,11 +237,12 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
     router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
     quotas = {"objects": {"used_bytes": 1, "limit_bytes": 2, "own_limit_bytes": 3}}
-    document = status(groups=[busy_group, shard], routers=[router], quotas=quotas)
     metrics = NodeMetrics(["objects/0"])
     metrics.peer_round_trips[1] = Histogram()
     metrics.requests["objects"].operation("call").record(0)
     metrics.requests["objects"].operation("call").count_error("503", is_server_fault=True)
+    tls = {"ca_expiries_s": {"peer": [1]}, "crls": {"peer": {"digest": "", "revoked": 0, "next_update_s": 1}}}
+    document = status(groups=[busy_group, shard], routers=[router], quotas=quotas, **tls)
     page = MetricsPage(document, metrics, process=True)
     for family in page.families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"

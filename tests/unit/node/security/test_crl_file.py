@@ -210,6 +210,7 @@ def test_newer_list_can_drop_an_entry(directory: Path, caplog: pytest.LogCapture
 def test_list_of_a_ca_is_needed_until_the_ca_is_removed(directory: Path) -> None:
     new = directory / "new"
     certs(new, "authority", "paris")
+    certs(new, "node", "0", HOST)
     certs(directory, "revoke", "ann")
     for name in ("ca.pem", "crl.pem"):
         (directory / name).write_bytes((new / name).read_bytes() + (directory / name).read_bytes())
@@ -219,6 +220,9 @@ def test_list_of_a_ca_is_needed_until_the_ca_is_removed(directory: Path) -> None
     [error] = security.reload(force=False)
     assert "has no list of" in error and is_revoked(security, directory / "client-ann.pem")
     shutil.copy(new / "ca.pem", directory)
+    assert security.reload() and is_revoked(security, directory / "client-ann.pem"), "the node still needs the old CA"
+    for name in ("node-0.pem", "node-0.key"):
+        shutil.copy(new / name, directory)
     assert load(directory, disk=disk).crl_status()["etcd"].revoked == 0, "a node that restarts at this point"
     assert not security.reload(force=False) and security.crl_status()["etcd"].revoked == 0
 
@@ -241,7 +245,8 @@ def test_handshake_in_progress_is_checked_against_the_reloaded_files(directory: 
         certs(directory, "revoke", "ann")
     elif change == "removal of the CA":
         certs(directory / "new", "authority", "paris")
-        for name in ("ca.pem", "crl.pem"):
+        certs(directory / "new", "node", "0", HOST)
+        for name in ("ca.pem", "crl.pem", "node-0.pem", "node-0.key"):
             shutil.copy(directory / "new" / name, directory)
 
     async def scenario() -> None:
