@@ -167,6 +167,10 @@ def test_expired_certificate_is_refused_and_reported(make_cluster: MakeCluster, 
     assert 'quorate_tls_reload_failed{listener="peer"} 1.0' in metrics
     assert 'quorate_ca_expiry_timestamp_seconds{kind="issuer",listener="peer"}' in metrics
     assert 'quorate_crl_next_update_timestamp_seconds{listener="peer"}' in metrics
+    expired_ca = with_validity(directory, load_certificate(directory / "ca.pem"), -2, -1)
+    outdated = Path(shutil.copytree(directory, tmp_path / "outdated"))
+    (outdated / "ca.pem").write_bytes(expired_ca.public_bytes(Encoding.PEM))
+    assert "install a valid certificate or CA" in " ".join(run(cluster, outdated, "doctor").split())
     node.stop()
     cluster.start_node(node)
     assert node.exit_code() != 0

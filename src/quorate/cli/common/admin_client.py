@@ -36,6 +36,9 @@ from quorate.objects.protocol.task_info import TaskPage
 from quorate.services.etcd.common.config import ADMIN_METHOD
 
 MAX_RESPONSE_BYTES = 8 << 20
+RENEWAL_ADVICE = "check the clocks, and install a valid certificate or CA (docs/operations/tls.md#renew-a-certificate)"
+_VALIDITY_CODES = (9, 10)
+"""OpenSSL's codes for a certificate that is not valid yet, and for one that has expired."""
 _UNKNOWN_CA_CODES = (18, 19, 20)
 """OpenSSL's codes for a certificate that is self-signed or signed by an untrusted CA."""
 _HOST_MISMATCH_CODES = (62, 64)
@@ -322,6 +325,8 @@ async def _translate_errors(request: Awaitable[_T], credentials: Credentials) ->
         raise AdminRequestError("connection refused") from error
     except ssl.SSLCertVerificationError as error:
         hint = "; pass the certificate of its CA with --ca" if error.verify_code in _UNKNOWN_CA_CODES else ""
+        if error.verify_code in _VALIDITY_CODES:
+            hint = f"; {RENEWAL_ADVICE}"
         raise AdminRequestError(f"cannot verify the server's certificate: {error.verify_message}{hint}") from error
     except ssl.SSLError as error:
         tls_error_class = NoTlsError if error.reason in _PLAINTEXT_REPLY_REASONS else AdminRequestError

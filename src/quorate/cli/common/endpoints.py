@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints
+from quorate.cli.common.admin_client import RENEWAL_ADVICE, AccessDeniedError, AdminRequestError, Endpoints
 from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_first_endpoint
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
@@ -92,6 +92,8 @@ def to_command_error(error: AdminRequestError) -> CliError:
     """Convert a failure of `query_cluster` or `query_first_endpoint` into an error for the user."""
     if isinstance(error, AccessDeniedError):
         return CliError(str(error))
+    if RENEWAL_ADVICE in str(error):
+        return CliError(f"no node could be queried ({error})")
     return CliError(
         f"no node responded ({error}). Check that the cluster is running (`quorate up`), or pass an admin address "
         "with --endpoint."
