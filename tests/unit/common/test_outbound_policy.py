@@ -7,6 +7,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import (
     ClusterListener,
     DestinationRefused,
@@ -45,9 +46,9 @@ def test_decision_depends_on_the_address_and_the_port(port: int, refused: str, a
     resolved = {name: RESOLVED.get(name, []) for name in POLICY.names_to_resolve(port)}
     for address in refused.split():
         with pytest.raises(DestinationRefused, match=r"outbound\.allow"):
-            POLICY.check("any.example", address, port, resolved)
+            POLICY.check("any.example", address, port, resolved, is_local_address)
     for address in allowed.split():
-        assert POLICY.check("any.example", address, port, resolved) == address
+        assert POLICY.check("any.example", address, port, resolved, is_local_address) == address
 
 
 def test_wildcard_covers_the_address_of_a_network_interface() -> None:
@@ -56,14 +57,14 @@ def test_wildcard_covers_the_address_of_a_network_interface() -> None:
             pytest.skip("this machine has no default route")
         address = probe.getsockname()[0]
     with pytest.raises(DestinationRefused):
-        POLICY.check(address, address, 2379, {})
+        POLICY.check(address, address, 2379, {}, is_local_address)
 
 
 @pytest.mark.parametrize("port", [4181, 4180])
 def test_allow_list_does_not_lift_a_refusal(port: int) -> None:
     policy = OutboundPolicy(POLICY.listeners, allow_list=("127.0.0.0/8",))
     with pytest.raises(DestinationRefused) if port == 4181 else nullcontext():
-        policy.check("127.0.0.1", "127.0.0.1", port, {})
+        policy.check("127.0.0.1", "127.0.0.1", port, {}, is_local_address)
 
 
 @pytest.mark.parametrize("text", ["", "::1", "a:0", "a:65536", "http://a", "*.example", "[a]", "10.0.0.0/33", "1.2.3"])

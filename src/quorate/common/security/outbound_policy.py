@@ -10,11 +10,8 @@ a name that changes between two lookups (DNS rebinding) can then evade it.
 
 from __future__ import annotations
 
-import errno
 import re
-import socket
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final, TypeAlias
@@ -22,6 +19,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 _IpAddress: TypeAlias = IPv4Address | IPv6Address
+_IsLocal: TypeAlias = Callable[[_IpAddress], bool]
 
 _NAME: Final = re.compile(r"(\*\.)?([a-z0-9_-]+\.)*[a-z0-9_-]*[a-z][a-z0-9_-]*")
 _DESTINATION: Final = re.compile(r"(?:\[([^]]+)\]|([^:*]+))(?::([0-9]{1,5}))?")
@@ -42,7 +40,6 @@ _METADATA_NETWORKS: Final = tuple(
     )
 )
 NETWORK_RULE: Final = "a network must be written with its first address"
-_NOT_LOCAL_ERRORS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH, errno.EINVAL})
 
 
 class DestinationRefused(Exception):
@@ -124,7 +121,9 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
         hosts += [entry.host for entry in (*self.deny, *self.allow) if entry.port in (0, port)]
         return [host for host in dict.fromkeys(hosts) if not _is_network(host)]
 
-    def check(self, host: str, address: str, port: int, resolved: Mapping[str, Sequence[str]]) -> str:
+    def check(
+        self, host: str, address: str, port: int, resolved: Mapping[str, Sequence[str]], is_local: _IsLocal
+    ) -> str:
         """Return the IP address to connect to, if the connection is allowed.
 
         Args:
@@ -133,6 +132,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
             port: The port.
             resolved: The addresses of `names_to_resolve`. A name that has none may be omitted, because Kubernetes
                 removes the name of a member that is down, and other services on the same port must remain reachable.
+            is_local: Returns whether an address belongs to this machine, as `is_local_address` does.
 
         Raises:
             DestinationRefused: The policy forbids the connection.
@@ -147,7 +147,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
                 raise DestinationRefused(
                     f"{host} has the internal address {address}, which is not in {self.allow_list_setting}"
                 )
-        reason = self._refusal_reason(target, port, resolved)
+        reason = self._refusal_reason(target, port, resolved, is_local)
         if reason and not _is_listed(self.allow, target, port, resolved):
             raise _refusal(f"[{dialed}]" if dialed.version == 6 else str(dialed), port, reason)
         return str(dialed)
@@ -165,7 +165,9 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
         if any(entry.host == name and entry.port in (0, port) for entry in self.deny):
             raise _refusal(name, port, "is in outbound.deny")
 
-    def _refusal_reason(self, target: _IpAddress, port: int, resolved: Mapping[str, Sequence[str]]) -> str:
+    def _refusal_reason(
+        self, target: _IpAddress, port: int, resolved: Mapping[str, Sequence[str]], is_local: _IsLocal
+    ) -> str:
         if any(target in network for network in _METADATA_NETWORKS):
             return "is an address for cloud metadata"
         if _is_listed(self.deny, target, port, resolved):
@@ -173,9 +175,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
         for listener in self.listeners:
             if listener.port == port:
                 addresses = [address for host in listener.hosts for address in _addresses_of(host, resolved)]
-                if target in addresses or (
-                    listener.is_wildcard and _is_local(target) and any(map(_is_local, addresses))
-                ):
+                if target in addresses or (listener.is_wildcard and is_local(target) and any(map(is_local, addresses))):
                     return "is a listener of this cluster"
         return ""
 
@@ -194,10 +194,11 @@ def _parse_network(text: str) -> IPv4Network | IPv6Network:
 
 def _is_network(host: str) -> bool:
     """Return whether `host` is an IP address or a network in standard notation."""
-    with suppress(ValueError):
+    try:
         _parse_network(host)
-        return True
-    return False
+    except ValueError:
+        return False
+    return True
 
 
 def _normalize(text: str) -> _IpAddress:
@@ -226,18 +227,3 @@ def _is_listed(
     return any(
         target in (_parse_network(host) if _is_network(host) else _addresses_of(host, resolved)) for host in hosts
     )
-
-
-def _is_local(address: _IpAddress) -> bool:
-    """Return whether the address may belong to this machine. This asks the kernel, and sends nothing."""
-    if address.is_loopback or (address.version == 6 and address.is_link_local):
-        return True
-    try:
-        with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            probe.bind((str(address), 0))
-            probe.connect(probe.getsockname())  # With `ip_nonlocal_bind`, only this step fails for a foreign address.
-    except OSError as error:
-        if error.errno in _NOT_LOCAL_ERRORS:
-            return False
-        raise
-    return True

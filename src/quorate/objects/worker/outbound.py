@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import AllowList, DestinationRefused, OutboundPolicy
 from quorate.objects.model.outbound import HEADER_VALUE, MAX_HEADER_BYTES, Secret, decode_headers, host_of
 from quorate.objects.protocol.messages import OutboundRequest
@@ -112,7 +113,7 @@ def _check_proxied(policy: OutboundPolicy, url: str) -> None:
     # Behind a proxy, this node may be unable to resolve external names.
     resolved = _resolve_existing([host, *policy.names_to_resolve(port)])
     for address in resolved.get(host, ()):
-        policy.check(host, address, port, resolved)
+        policy.check(host, address, port, resolved, is_local_address)
     policy.check_proxied(host, port)
 
 
@@ -123,7 +124,9 @@ def _connect(policy: OutboundPolicy, target: tuple[str, int], timeout_s: float, 
     failures: list[Exception] = []
     for address in addresses:
         try:
-            return socket.create_connection((policy.check(host, address, port, resolved), port), timeout_s)
+            return socket.create_connection(
+                (policy.check(host, address, port, resolved, is_local_address), port), timeout_s
+            )
         except DestinationRefused as refusal:
             failures.append(refusal)
         except OSError as error:

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import DestinationRefused, OutboundPolicy
 
 MAX_THREADS: Final = 128
@@ -46,7 +47,7 @@ class Resolver:
         allowed, refusals = [], []
         for address in addresses:
             try:
-                allowed.append(policy.check(host, address, port, resolved))
+                allowed.append(policy.check(host, address, port, resolved, is_local_address))
             except DestinationRefused as refusal:
                 refusals.append(refusal)
         if not allowed:
