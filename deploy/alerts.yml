@@ -21,8 +21,38 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
-          description: "All writes fail. A majority of the nodes is down or partitioned."
+          description: "All writes fail. A majority of the nodes is down, partitioned or without a working disk."
           runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
+      # A node without data has no groups, so it exports no quorate_has_leader.
+      - alert: QuorateNoMembers
+        expr: max by (cluster) (quorate_state{state="member"}) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "No running node of cluster {{ $labels.cluster }} has any data"
+          description: "All requests fail. The volumes are lost or not mounted, or the cluster has never formed."
+          runbook: docs/operations/troubleshoot.md#volumes-are-lost
+      # The cluster ID has changed, and no recovery or restore has created the current one.
+      - alert: QuorateClusterReplaced
+        expr: |
+          count by (cluster) (count by (cluster, id) (last_over_time(quorate_cluster_info[1h]))) > 1
+            and on (cluster) (
+              quorate_cluster_info unless on (cluster, id) last_over_time(quorate_cluster_info{recovered="true"}[1h])
+            )
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The nodes of cluster {{ $labels.cluster }} have formed a new, empty cluster"
+          description: "They started without their data and without `join = true`. Clients see none of their data."
+          runbook: docs/operations/troubleshoot.md#volumes-are-lost
+      - alert: QuorateServiceFailing
+        expr: quorate_service_failing == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve {{ $labels.service }}"
+          description: "Its listener or its worker processes cannot start. Run `quorate doctor`, and read the node's log."
+          runbook: docs/operations/troubleshoot.md#a-node-cannot-serve-a-service
       - alert: QuorateShardNoLeader
         expr: |
           max by (cluster, service, shard) (quorate_shard_known)
@@ -53,6 +83,13 @@ groups:
           summary: "Shard {{ $labels.shard }} in cluster {{ $labels.cluster }} has an overdue prepared transaction"
           description: "Its objects stay locked until this shard and the transaction's primary shard both have a leader."
           runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
+      - alert: QuorateDiskHung
+        expr: quorate_disk_hung == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Disk hung on {{ $labels.instance }}"
+          description: "An fsync does not return. The node serves no writes and does not count toward a quorum."
+          runbook: docs/operations/troubleshoot.md#a-disk-hangs
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
         labels: {severity: critical}
@@ -115,7 +152,7 @@ groups:
       - alert: QuorateNodePartitioned
         expr: |
           quorate_members_connected < sum without (role) (quorate_members)
-            unless on (cluster) up{job="quorate"} == 0
+            unless on (cluster) (up{job="quorate"} == 0 or quorate_disk_hung == 1)
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -219,6 +219,7 @@ def node_metrics() -> Iterator[str]:
     stats = {f"eventual_{name}": 0 for name in eventual}
     router = RouterStatus(service="objects", group=3, serving=True, map_version=1, shards={"0": 3}, frontend=stats)
     status = NodeStatus(
+        cluster_id="0" * 32,
         cluster="",
         node=0,
         protocol="",

@@ -582,7 +582,7 @@ async def _rebuild_data_dir(
         node,
         options.incarnation,
         strip_quorum_sizes(source.protocol),
-        recovered_from=source.cluster_id,
+        recovered_from=source.cluster_id or "0" * 32,
     )
     new_entries = _recovery_entries(source, options, node, peer)
     archive_dir = rebuild_data_dir(disk, recovered, new_entries, identity, reason, unpacked=(*staged, *prepared))

@@ -17,10 +17,11 @@ from quorate.node.monitoring.event_log import (
 )
 from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.monitoring.metrics import NodeMetrics
-from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice
+from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice, format_ms
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.storage.disk.api import Disk
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +47,7 @@ class NodeMonitor:
         self._requests: dict[str, int] = {}
         """The request counts of the last sample. A sleeping group keeps its count."""
         self._is_transferring = False
+        self._was_disk_hung = False
 
     def on_leadership_change(self, name: str, before: Leadership, after: Leadership) -> None:
         """Record a change in a group's leadership (see `GroupHost.on_leadership_change`)."""
@@ -66,12 +68,31 @@ class NodeMonitor:
         """
         for message in self.stall_detector.tick(now_ms):
             _log.warning("%s", message)
+        self._log_hung_disk()
         if not led_groups or self._is_transferring:
             return None
         is_peer_ahead = self.stall_detector.is_sync_in_flight and any(g.is_disk_behind_peers() for g in led_groups)
         advice = self.stall_detector.advise_transfer(now_ms, is_peer_ahead)
         self._is_transferring = advice is not None
         return advice
+
+    def _log_hung_disk(self) -> None:
+        if self.stall_detector.is_disk_hung() == self._was_disk_hung:
+            return
+        self._was_disk_hung = not self._was_disk_hung
+        if self._was_disk_hung:
+            _log.error(
+                "the disk is hung: an fsync has not finished after %s; disconnecting from the peers until it does",
+                format_ms(self.stall_detector.hung_ms),
+            )
+        else:
+            _log.info("the disk responds again: reconnecting to the peers")
+
+    async def probe_disk(self, disk: Disk) -> None:
+        """Probe an idle disk, so that the stall detector notices if it hangs."""
+        self.stall_detector.on_probe_started()
+        await disk.probe()
+        self.stall_detector.on_probe_finished()
 
     def on_leadership_transferred(self, group: ReplicatedGroup, reason: str) -> None:
         """Record that this node transferred a group's leadership. `reason` is one of `TRANSFER_REASONS`."""

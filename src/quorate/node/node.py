@@ -215,6 +215,7 @@ class Node:
             self._fail,
             lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
             has_fixed_services=has_fixed_services,
+            is_disk_hung=self._monitor.stall_detector.is_disk_hung,
         )
 
     def _build_admin_router(self) -> AdminRouter:
@@ -422,6 +423,7 @@ class Node:
             audit=self._security.audit,
             data_dir=str(config.data),
             wal_size_bytes=self._wal.size_bytes,
+            is_disk_hung=self._monitor.stall_detector.is_disk_hung,
             heartbeat_interval_ms=config.timing.heartbeat_interval_ms,
             election_timeout_ms=config.timing.election_timeout_ms,
         )
@@ -582,6 +584,10 @@ class Node:
         if advice is not None:
             led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
             self.spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
+        if self._monitor.stall_detector.is_disk_hung():
+            self.peer_status.disconnect_all()
+        elif self._monitor.stall_detector.is_probe_due():
+            self.spawn(self._monitor.probe_disk(self._environment.disk), "disk-probe")
 
     def _fail(self, error: BaseException) -> None:
         """Halt the node immediately. After a bug or a disk failure, it must not acknowledge anything else."""

@@ -877,6 +877,8 @@ class FrontendConfig:
     data_dir: str = ""
     wal_size_bytes: Callable[[], int] = lambda: 0
     """Returns the size of the WAL, which all groups of the node share."""
+    is_disk_hung: Callable[[], bool] = lambda: False
+    """Returns whether the node's disk has stopped responding. The API's health check must fail while it has."""
     heartbeat_interval_ms: int = 80
     election_timeout_ms: int = 300
     """The node's timing, which the frontend reports to clients on request."""

@@ -78,6 +78,34 @@ tests:
           - {labels: '{alertname="QuorateRevocationListOutdated", instance="db3"}', value: 1}
           - {labels: '{alertname="QuorateTlsReloadFailed", instance="db4"}', value: 1}
 
+  - name: A node with a hung disk has disconnected, which is no partition
+    interval: 1m
+    input_series:
+      - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x9"}
+      - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x9"}
+      - {series: 'quorate_disk_hung{cluster="shop", instance="db1"}', values: "1x9"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="QuorateDiskHung"}', value: 1}]
+
+  - name: Three clusters lose all volumes; one waits, one forms again without data, and one is restored
+    interval: 1m
+    input_series:
+      - {series: 'quorate_state{cluster="waiting", instance="db0", state="member"}', values: "1x4 0x9"}
+      - {series: 'quorate_cluster_info{cluster="waiting", id="a", recovered="false"}', values: "1x4 stale"}
+      - {series: 'quorate_cluster_info{cluster="empty", id="b", recovered="true"}', values: "1x4 stale"}
+      - {series: 'quorate_cluster_info{cluster="empty", id="c", recovered="false"}', values: "_x5 1x9"}
+      - {series: 'quorate_cluster_info{cluster="restored", id="d", recovered="false"}', values: "1x4 stale"}
+      - {series: 'quorate_cluster_info{cluster="restored", id="e", recovered="true"}', values: "_x5 1x9"}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateNoMembers", cluster="waiting"}', value: 1}
+          - {labels: '{alertname="QuorateClusterReplaced", cluster="empty"}', value: 1}
+
   - name: All nodes are up, and every other alert condition holds
     interval: 1m
     input_series:
@@ -87,6 +115,7 @@ tests:
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
       - series: quorate_service_value{cluster="shop", service="etcd", part="frontend", name="raised_alarms"}
         values: "1x30"
+      - {series: 'quorate_service_failing{cluster="shop", instance="db0", service="objects"}', values: "1x30"}
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
       - {series: 'quorate_apply_lag_entries{cluster="shop", instance="db0", service="etcd"}', values: "10001x30"}
       - {series: 'quorate_member_resyncs_total{cluster="shop", instance="db0"}', values: "0x10 1x20"}
@@ -110,6 +139,7 @@ tests:
           - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}
           - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}
           - {labels: '{alertname="QuorateNodeResynced"}', value: 1}
+          - {labels: '{alertname="QuorateServiceFailing"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
           - {labels: '{alertname="QuorateStalls"}', value: 1}
 

@@ -178,6 +178,12 @@ class PeerLink:
         """Return whether the peer is connected and has not announced its shutdown."""
         return self.is_connected and not self.is_stopping
 
+    def abort(self, reason: str) -> None:
+        """Close the current connection, if there is one. The link reports the loss and redials."""
+        if self._connection is not None:
+            self._connection.error_message = reason
+            self._connection.abort()
+
     def remove(self) -> None:
         """Stop the link permanently. `run` ends, and reports the loss of the connection if there was one."""
         self._is_removed = True

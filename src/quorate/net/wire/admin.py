@@ -280,6 +280,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: str = "?"
     cluster: str
     cluster_id: str | None = None
+    recovered: bool = False
+    """Whether `quorate recover` or `quorate snapshot restore` created the cluster on this node."""
     state: str = "member"
     """One of "forming", "joining" and "member"."""
     waiting_for: str | None = None
@@ -317,6 +319,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     wal_bytes: int = 0
     wal_segments: int = 0
     disk_full: bool = False
+    disk_hung: bool = False
+    """An fsync has not returned for several seconds, so the node has disconnected from its peers."""
     wal_fsync_ms: float = 0.0
     wal_fsync_in_thread: bool = False
     directory: DirectoryStatus = DirectoryStatus()
@@ -343,6 +347,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     def services(self) -> list[str]:
         """Return the names of the groups' services and of those that the node only routes."""
         return [*dict.fromkeys(part.service for parts in (self.groups, self.routers) for part in parts)]
+
+    def failing_services(self) -> dict[str, str]:
+        """Return the reason for each service whose requests this node cannot execute."""
+        reason = "its worker processes cannot start or load the object code"
+        failing = {router.service: reason for router in self.routers if router.frontend.get("workers_failing")}
+        return {**failing, **self.service_problems}
 
     def eventual_stats(self) -> Mapping[str, int] | None:
         """Return the router's statistics if the node has eventually consistent classes or data, otherwise None."""

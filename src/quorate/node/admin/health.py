@@ -63,6 +63,8 @@ def _node_reasons(status: NodeStatus) -> list[str]:
         reasons.append("the node lost its data and is resyncing from its peers")
     if status.disk_full:
         reasons.append("the disk is full: writes are rejected")
+    if status.disk_hung:
+        reasons.append("the disk is hung: an fsync does not return")
     return reasons
 
 
@@ -104,11 +106,11 @@ def _closed_reason(frontend: Mapping[str, int]) -> str:
 
 
 def health(status: NodeStatus) -> CheckResult:
-    """Check that the node is a working member with disk space, and every group has a leader and consistent data."""
+    """Check that the node is a member with a working disk, and every group has a leader and consistent data."""
     leaderless = [group.name for group in status.groups if group.leader is None]
     divergent = {group.name: group.divergent_voters for group in status.groups if group.divergent_voters}
-    is_data_healthy = not leaderless and not divergent and not status.disk_full
-    problems = status.service_problems
+    is_data_healthy = not leaderless and not divergent and not status.disk_full and not status.disk_hung
+    problems = status.failing_services()
     healthy = is_data_healthy and not problems and status.state == "member" and status.failure is None
     return healthy, {
         "healthy": healthy,
@@ -117,6 +119,7 @@ def health(status: NodeStatus) -> CheckResult:
         "leaderless": leaderless,
         "divergent_voters": divergent,
         "disk_full": status.disk_full,
+        "disk_hung": status.disk_hung,
         "failure": status.failure,
         **({"service_problems": problems} if problems else {}),
     }

@@ -92,6 +92,7 @@ class PeerAdmission:
         on_removed: Callable[[RemovedFromClusterError], None],
         cluster_leader: Callable[[], NodeId | None],
         has_fixed_services: bool = False,
+        is_disk_hung: Callable[[], bool] = lambda: False,
     ) -> None:
         """`cluster_leader` returns this node's current view of the cluster group's leader."""
         self._config = config
@@ -99,6 +100,7 @@ class PeerAdmission:
         self._store = store
         self._services = tuple(services)
         self._has_fixed_services = has_fixed_services
+        self._is_disk_hung = is_disk_hung
         self._release = release
         self._now_ms = now_ms
         self._started_ms = now_ms()
@@ -343,6 +345,11 @@ class PeerAdmission:
             HandshakeError: The peer is not admitted.
             OSError: State that must be persisted first cannot be written.
         """
+        if self._is_disk_hung():
+            raise HandshakeError(f"the disk of node {self.node} is hung", RejectionCode.OTHER)
+        if peer.node in self._config.members and not self.admin_address(peer.node):
+            # After volumes were lost, no peer is admitted, but `quorate doctor` must still find all nodes.
+            self._admin_addresses[peer.node] = peer.admin
         if self.state is JoinState.FORMING:
             self._admit_while_forming(peer)
         elif self.state is JoinState.JOINING:

@@ -63,6 +63,12 @@ class PeerTracker:
         for peer in self._admission.addresses():
             self._listener.disconnect(peer)
 
+    def disconnect_all(self) -> None:
+        """Close the connections in both directions. They are dialed again, so `PeerAdmission` must refuse them."""
+        for peer, link in self._links.links.items():
+            link.abort("this node has closed it")
+            self._listener.disconnect(peer)
+
     def send_bootstrap_peers(self) -> None:
         """While a cluster is forming, tell the other founding members which nodes this one has met."""
         incarnations = self._admission.bootstrap_peers()

@@ -111,6 +111,7 @@ _NODE_GAUGES: Final = MappingProxyType(
         "wal_bytes": ("wal_size_bytes", "Total size of the WAL segment files."),
         "wal_segments": ("wal_segments", "Number of WAL segment files."),
         "disk_full": ("disk_full", "1 while the disk has no space for the WAL and writes are rejected."),
+        "disk_hung": ("disk_hung", "1 while an fsync does not return, and the node is disconnected from its peers."),
         "wal_fsync_in_thread": (
             "wal_fsync_in_thread",
             "1 while WAL fsyncs run in a thread because the disk is slow.",
@@ -335,6 +336,23 @@ def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
 
     info = {"version": status.version, "protocol": status.protocol}
     yield InfoMetricFamily("quorate_build", "Version of Quorate, and the consensus protocols that it runs.", info)
+    cluster = GaugeMetricFamily(
+        "quorate_cluster_info",
+        "ID of the node's cluster, and whether a recovery or restore on this node created it.",
+        labels=["id", "recovered"],
+    )
+    if status.cluster_id:
+        cluster.add_metric([status.cluster_id, str(status.recovered).lower()], 1)
+    yield cluster
+    failing = GaugeMetricFamily(
+        "quorate_service_failing",
+        "1 if the node cannot serve the service, because its listener or its worker processes cannot start.",
+        labels=["service"],
+    )
+    problems = status.failing_services()
+    for service in dict.fromkeys([*status.services(), *problems]):
+        failing.add_metric([service], float(service in problems))
+    yield failing
     for key, (name, help_text) in _NODE_GAUGES.items():
         yield GaugeMetricFamily(f"quorate_{name}", help_text, float(getattr(status, key)))
     longest_s = status.event_loop_max_stall_ms / 1000

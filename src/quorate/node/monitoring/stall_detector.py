@@ -20,6 +20,10 @@ The leader transfers if that adds up to more than half of the last 10 s. It tran
 ahead and the current fsync has taken longer than both T/2 and twice the slowest one in the last 10 s, because then the
 disk is hanging. If all disks are equally slow, the nodes take turns being behind, and none transfers.
 
+**Hung disk.** The disk counts as hung once an fsync in a thread has been running for 5 s, or for 2 T if that is longer.
+The node then disconnects from its peers until the fsync returns (see "A hung disk" in docs/internals/storage.md). An
+idle node would never notice, so it probes its disk after each second without an fsync.
+
 **Flapping.** There is no transfer within 10 s of becoming leader, or within 30 s of the previous transfer. Each further
 transfer doubles this cooldown, up to 10 minutes, and each cooldown period without stalls halves it again.
 
@@ -41,6 +45,8 @@ REPORT_INTERVAL_MS: Final = 10_000
 """The minimum interval between warnings about one kind of stall. The first stall is logged immediately."""
 LONG_SYNC_MS: Final = 1_000
 """An fsync that has been running for this long is logged before it finishes, because it may never finish."""
+MIN_HUNG_DISK_MS: Final = 5_000
+PROBE_INTERVAL_MS: Final = 1_000
 ELECTION_COOLDOWN_MS: Final = 10_000
 TRANSFER_COOLDOWN_MS: Final = 30_000
 MAX_TRANSFER_COOLDOWN_MS: Final = 600_000
@@ -98,6 +104,10 @@ class StallDetector:
         self._metrics = metrics
         self.slow_ms: Final = election_timeout_ms / 4
         self.dangerous_ms: Final = election_timeout_ms / 2
+        self.hung_ms: Final = max(MIN_HUNG_DISK_MS, 2 * election_timeout_ms)
+        self.is_probe_in_flight = False
+        self._disk_silent_ms = 0.0
+        """The time since an fsync or a probe last finished, excluding event loop stalls."""
         self._last_tick_ms: float | None = None
         self._dangerous_stalls: deque[tuple[float, float, StallCause]] = deque()
         """The end time, duration and cause of each dangerous stall in the window."""
@@ -150,6 +160,7 @@ class StallDetector:
     def on_sync_finished(self, now_ms: float, duration_ms: float) -> None:
         """Record that an fsync, inline or in a thread, has finished after `duration_ms`."""
         self._metrics.wal_fsync.observe(duration_ms / 1000)
+        self._disk_silent_ms = 0.0
         if self.is_sync_in_flight:
             self.is_sync_in_flight = False
             # Cap the duration at the time counted by ticks, because a completion delayed by an event loop stall says
@@ -161,6 +172,13 @@ class StallDetector:
         elif duration_ms >= self.slow_ms:
             self._last_inline_sync = (now_ms, duration_ms)
             self._record_slow_sync(now_ms, duration_ms, 0.0)
+
+    def on_probe_started(self) -> None:
+        self.is_probe_in_flight = True
+
+    def on_probe_finished(self) -> None:
+        self.is_probe_in_flight = False
+        self._disk_silent_ms = 0.0
 
     def on_leadership_gained(self, now_ms: float) -> None:
         """Start the cooldown that follows becoming the leader of a group."""
@@ -176,6 +194,8 @@ class StallDetector:
         """Advance the time, expire old stalls, and return the warnings to log."""
         if self.is_sync_in_flight:
             self._sync_elapsed_ms += self._since_tick_ms(now_ms)
+        if self._last_tick_ms is not None:
+            self._disk_silent_ms += min(now_ms - self._last_tick_ms, MAX_DISK_TIME_PER_TICK_MS)
         self._last_tick_ms = now_ms
         while self._dangerous_stalls and now_ms - self._dangerous_stalls[0][0] > WINDOW_MS:
             self._dangerous_stalls.popleft()
@@ -189,6 +209,16 @@ class StallDetector:
         return self._pop_warnings(now_ms)
 
     # --- decisions ---------------------------------------------------------------------------
+
+    def is_probe_due(self) -> bool:
+        """Return whether the disk has been idle for so long that only a probe can show whether it works."""
+        return self._disk_silent_ms >= PROBE_INTERVAL_MS and not (self.is_sync_in_flight or self.is_probe_in_flight)
+
+    def is_disk_hung(self) -> bool:
+        """Return whether an fsync or a probe has been waiting for the disk for `hung_ms`."""
+        return (self.is_sync_in_flight and self._sync_elapsed_ms >= self.hung_ms) or (
+            self.is_probe_in_flight and self._disk_silent_ms >= PROBE_INTERVAL_MS + self.hung_ms
+        )
 
     def advise_transfer(self, now_ms: float, is_peer_ahead: bool) -> TransferAdvice | None:
         """Return why this node should transfer leadership, or None if it should keep it.

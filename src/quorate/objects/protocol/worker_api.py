@@ -24,6 +24,11 @@ class Worker(Protocol):
         """
         ...
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last attempt to start the worker and load the code has failed. The worker keeps trying."""
+        ...
+
     def send(self, message: ToWorker) -> None:
         """Send a message to the worker. Different work items may run and finish in any order."""
         ...

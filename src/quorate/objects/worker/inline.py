@@ -18,6 +18,10 @@ class InlineWorker:
         self._environment = environment
         self._executor: UserCodeExecutor | None = None
 
+    @property
+    def is_failing(self) -> bool:
+        return False
+
     async def start(self, on_message: Callable[[FromWorker], None]) -> None:
         loop = asyncio.get_running_loop()
 

@@ -42,7 +42,7 @@ from quorate.services.etcd.rpc.auth import AuthServer
 from quorate.services.etcd.rpc.auth_interceptor import AuthInterceptor
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
 from quorate.services.etcd.rpc.cluster import ClusterServer
-from quorate.services.etcd.rpc.health import HealthWatchStream, check_health
+from quorate.services.etcd.rpc.health import HealthServer
 from quorate.services.etcd.rpc.kv import KvServer, limit_txn_size
 from quorate.services.etcd.rpc.lock_election import LockElectionServer
 from quorate.services.etcd.rpc.maintenance import ETCD_VERSION, MaintenanceServer
@@ -146,12 +146,18 @@ class EtcdFrontend:
             config.quota,
             config.scheduler,
         )
+        self._health = HealthServer(config.is_disk_hung)
         methods = self._build_methods(ClusterServer(config.cluster, members, self._header))
         self._metrics = EtcdMetrics(
             store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, config.quota
         )
         endpoints = HttpEndpoints(
-            group, ETCD_VERSION, self._maintenance.active_alarms, self._probe_read, self._metrics.render
+            group,
+            ETCD_VERSION,
+            self._maintenance.active_alarms,
+            self._probe_read,
+            self._metrics.render,
+            config.is_disk_hung,
         )
         self._server = self._metrics.server = self._build_server(methods, endpoints)
         config.connections.has_authentication = lambda: store.auth_store.enabled
@@ -220,12 +226,12 @@ class EtcdFrontend:
             "/etcdserverpb.Lease/LeaseRevoke": lessor.revoke,
             "/etcdserverpb.Lease/LeaseTimeToLive": lessor.time_to_live,
             "/etcdserverpb.Lease/LeaseLeases": lessor.list_leases,
-            "/grpc.health.v1.Health/Check": check_health,
+            "/grpc.health.v1.Health/Check": self._health.check,
         }
         streaming = {
             "/etcdserverpb.Watch/Watch": self._watch_manager.open,
             "/etcdserverpb.Lease/LeaseKeepAlive": lessor.open_keep_alive,
-            "/grpc.health.v1.Health/Watch": HealthWatchStream,
+            "/grpc.health.v1.Health/Watch": self._health.open_watch,
             **cluster.methods(),
             **self._maintenance.streaming_methods(),
         }
@@ -284,6 +290,7 @@ class EtcdFrontend:
         self.lessor.tick(now_ms)
         self._watch_manager.tick(now_ms)
         self._require_leader.tick(now_ms)
+        self._health.tick()
         self._auto_compactor.tick(now_ms)
         if not self._compactor.is_active and self._store.compact_step(COMPACTION_BATCH_SIZE):
             self._compactor.wake()

@@ -321,7 +321,8 @@ class ShardFrontend:
         self.task_scheduler.tick()
         self._sweeper.tick()
         has_pending_calls = self.call_queues.pending_count() or self._forwarded
-        if self.context.worker.catalogue is not None or not self.call_queues.is_leader() or not has_pending_calls:
+        has_code = self.context.worker.catalogue is not None and not self.context.worker.is_failing()
+        if has_code or not self.call_queues.is_leader() or not has_pending_calls:
             self._transfer_at_ms = now_ms + CODE_LOAD_GRACE_MS
         elif now_ms >= self._transfer_at_ms:
             # This node has just started, or its code cannot be loaded. A node that is accepting calls has loaded the

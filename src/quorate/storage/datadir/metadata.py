@@ -252,7 +252,10 @@ class Identity:
 
     @property
     def recovered_from(self) -> str:
-        """The ID of the cluster from which `quorate recover` created this one, or an empty string."""
+        """The ID of the cluster from which `quorate recover` created this one, or an empty string.
+
+        It consists of zeros if the data was imported from another system.
+        """
         return self._record.recovered_from
 
     @property

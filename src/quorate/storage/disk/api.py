@@ -120,4 +120,11 @@ class Disk(Protocol):
         """Like `sync_directory`, but without blocking the event loop. It covers the changes made before the call."""
         ...
 
+    async def probe(self) -> None:
+        """Return once the device has responded to a small write and its sync, even if with an error.
+
+        This never blocks the event loop, and changes no data.
+        """
+        ...
+
     def free_bytes(self) -> int: ...

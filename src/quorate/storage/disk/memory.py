@@ -97,6 +97,9 @@ class MemoryDisk:
     async def sync_directory_async(self, path: str) -> None:
         self.sync_directory(path)
 
+    async def probe(self) -> None:
+        """Return immediately, because there is no device."""
+
     def free_bytes(self) -> int:
         return FREE_BYTES
 

@@ -10,7 +10,8 @@ import errno
 import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -138,12 +139,15 @@ class PosixDisk:
         self._root = root
         root.mkdir(0o700, parents=True, exist_ok=True)
         self._lock_fd = _lock_directory(root)
+        self._probe_executor = ThreadPoolExecutor(1, "disk-probe")
+        """A probe has its own thread, so that waiting behind other work is not mistaken for a hung disk."""
 
     def close(self) -> None:
         """Release the lock on the directory. Close all files first, because open files remain usable."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
+        self._probe_executor.shutdown(wait=False)
 
     def open(self, path: str, *, create: bool = False) -> PosixFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
@@ -198,6 +202,19 @@ class PosixDisk:
 
     async def sync_directory_async(self, path: str) -> None:
         await asyncio.get_running_loop().run_in_executor(None, self.sync_directory, path)
+
+    async def probe(self) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._probe_executor, self._touch_device)
+
+    def _touch_device(self) -> None:
+        # The sync of an unchanged file may not reach the device. Nothing reads the content of the lock file.
+        with suppress(OSError):
+            fd = os.open(self._root / LOCK_FILE_NAME, os.O_WRONLY | os.O_CLOEXEC)
+            try:
+                os.pwrite(fd, b"\n", 0)
+                fsync.sync_data(fd)
+            finally:
+                os.close(fd)
 
     def free_bytes(self) -> int:
         fs_stat = os.statvfs(self._root)

@@ -1,4 +1,4 @@
-"""An in-memory disk that loses or tears unsynced writes on power loss, and can be slow, full or failing.
+"""An in-memory disk that loses or tears unsynced writes on power loss, and can be slow, full, failing or hung.
 
     disk = SimulatedDisk(seed)
     disk.attach(machine)        # operations take this machine's time, and fail once it is dead
@@ -29,6 +29,7 @@ WRITE_LATENCY_S = 1e-5
 GROW_LATENCY_S = 1e-3
 """Extra latency of a write that extends its file, because the file system has to allocate space."""
 SYNC_LATENCY_S = (5e-5, 3e-4)
+HUNG_POLL_INTERVAL_S = 0.05
 
 
 class _UnsyncedWrite:
@@ -99,7 +100,7 @@ class SimulatedFile:
         self._resize(size)
 
     def sync(self) -> None:
-        self._begin_operation(self._disk.sample_sync_s())
+        self._begin_operation(self._disk.sample_blocking_sync_s())
         self._disk.finish_sync(self._inode)
         self._make_durable(self._inode.synced_count + len(self._inode.unsynced))
 
@@ -108,6 +109,7 @@ class SimulatedFile:
         self._begin_operation()
         through_count = self._inode.synced_count + len(self._inode.unsynced)
         await asyncio.sleep(self._disk.sample_sync_s())
+        await self._disk.wait_while_hung()
         self._disk.begin_operation(self._incarnation)
         self._disk.finish_sync(self._inode)
         self._make_durable(through_count)
@@ -153,6 +155,8 @@ class SimulatedDisk:
         """Latency of a write, a rename or a removal."""
         self.failing_syncs = False
         """If true, syncs fail with EIO."""
+        self.hung_until_s = 0.0
+        """No sync returns before this true time. One that runs on the event loop blocks the machine until then."""
         self.ops_until_power_loss: int | None = None
         """Number of operations that succeed before the machine loses power."""
         self.dir_changes_until_countdown = 0
@@ -214,7 +218,7 @@ class SimulatedDisk:
 
     def sync_directory(self, path: str) -> None:
         self._check_directory(path)
-        self.begin_operation(self.incarnation, self.sample_sync_s())
+        self.begin_operation(self.incarnation, self.sample_blocking_sync_s())
         self.finish_sync()
         for change in self._dir_changes.pop(path, []):
             _apply_dir_change(self._durable_files, change)
@@ -225,12 +229,16 @@ class SimulatedDisk:
         self.begin_operation(incarnation)
         covered = [*self._dir_changes.get(path, [])]
         await asyncio.sleep(self.sample_sync_s())
+        await self.wait_while_hung()
         self.begin_operation(incarnation)
         self.finish_sync()
         unsynced = self._dir_changes.get(path, [])
         # A concurrent sync may already have made these changes durable.
         while unsynced and any(unsynced[0] is change for change in covered):
             _apply_dir_change(self._durable_files, unsynced.pop(0))
+
+    async def probe(self) -> None:
+        await self.wait_while_hung()
 
     def free_bytes(self) -> int:
         if self.capacity_bytes is None:
@@ -328,6 +336,16 @@ class SimulatedDisk:
     def sample_sync_s(self) -> float:
         min_s, max_s = self.sync_s
         return min_s + (max_s - min_s) * self._random.random()
+
+    def sample_blocking_sync_s(self) -> float:
+        return self._remaining_hang_s() + self.sample_sync_s()
+
+    async def wait_while_hung(self) -> None:
+        while self._remaining_hang_s():  # noqa: ASYNC110 - a fault may end the hang at any time
+            await asyncio.sleep(HUNG_POLL_INTERVAL_S)
+
+    def _remaining_hang_s(self) -> float:
+        return 0.0 if self._machine is None else max(0.0, self.hung_until_s - self._machine.true_s())
 
     def check_capacity(self, extra_bytes: int) -> None:
         if (

@@ -81,7 +81,8 @@ def leader_address(backend: Backend) -> str:
 
 
 def get_leader(request: Request) -> Response:
-    return request.respond(leader_address(request.backend))
+    # Load balancers and Helm charts use a nonempty response as their readiness check.
+    return request.respond("" if request.backend.config.is_disk_hung() else leader_address(request.backend))
 
 
 def get_peers(request: Request) -> Response:
@@ -131,7 +132,7 @@ async def get_health(request: Request) -> Response:
         }
         for member, name, fields in members
     ]
-    is_healthy = all(server["Healthy"] for server in servers)
+    is_healthy = all(server["Healthy"] for server in servers) and not request.backend.config.is_disk_hung()
     voters = [bool(server["Healthy"]) for server in servers if server["Voter"]]
     tolerance = max(sum(voters) - (len(voters) // 2 + 1), 0)
     body = {"Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers}

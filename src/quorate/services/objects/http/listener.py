@@ -423,6 +423,8 @@ class HttpListener:
         if request.path == "/openapi.json":
             return Response(HTTPStatus.OK, "application/json", self._require_catalogue().openapi)
         if request.path == "/-/nodes":
+            if self._config.is_disk_hung():  # Clients use this path as the health check.
+                return _to_response(unavailable("the disk of this node is hung"))
             return json_response({"nodes": [*self._node_urls().values()]})
         if request.path == "/-/shards":
             return self._describe_shards()

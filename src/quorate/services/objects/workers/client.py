@@ -52,6 +52,10 @@ class WorkerClient:
     async def stop(self) -> None:
         await self._worker.stop()
 
+    def is_failing(self) -> bool:
+        """Return whether the worker cannot start. It may have loaded the code before it exited."""
+        return self._worker.is_failing
+
     def in_flight_count(self) -> int:
         """Return the number of work items in flight."""
         return len(self._handlers)

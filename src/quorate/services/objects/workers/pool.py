@@ -72,6 +72,10 @@ class WorkerPair:
         self._on_message = on_message
         self._fast.process.start_nowait(partial(self._on_process_message, self._fast))
 
+    @property
+    def is_failing(self) -> bool:
+        return self._fast.process.is_failing
+
     async def stop(self) -> None:
         for lane in (self._fast, self._slow):
             await lane.process.stop()

@@ -196,6 +196,8 @@ class WorkerProcess:
         self._suspects: frozenset[str] = frozenset()
         """The request ids that were in flight the last time the process ended without a known culprit."""
         self._has_loaded = False
+        self.is_failing = False
+        """Whether the last attempt to start the process and load the code has failed."""
 
     async def start(self, on_message: Callable[[FromWorker], None]) -> None:
         self.start_nowait(on_message)
@@ -232,7 +234,7 @@ class WorkerProcess:
 
     def _on_pipe_message(self, message: FromWorker) -> None:
         if isinstance(message, Catalogue):
-            self._has_loaded = True
+            self._has_loaded, self.is_failing = True, False
         elif not isinstance(message, ReadObject):
             self._in_flight.pop(message.work_id, None)
         self._on_message(message)
@@ -252,6 +254,7 @@ class WorkerProcess:
                 if problem is not None:
                     self._fail_culprit(0 if problem.name == PROCESS_KILLED else work_id, problem)
             elif problem is not None:
+                self.is_failing = True
                 _log.error(
                     "cannot serve the code in %s: %s; see the messages above", self._options.code, problem.message
                 )

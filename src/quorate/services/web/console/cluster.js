@@ -47,6 +47,7 @@ function findProblems() {
     else if (leaderless.length) problems.push(["bad", t("trouble.leaderless", { service: leaderless[0] })]);
   }
   for (const [node, report] of Object.entries(state.reports)) {
+    if (report.disk_hung) problems.push(["bad", t("trouble.hung", { node })]);
     if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
     for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
     if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);

@@ -66,7 +66,8 @@ class ServerView:
     """When the frontend began to accept connections."""
 
     def is_serving(self) -> bool:
-        return self.group.leadership.leader is not None or self.read_only.is_active
+        has_data = self.group.leadership.leader is not None or self.read_only.is_active
+        return has_data and not self.config.is_disk_hung()
 
     def packets(self) -> tuple[int, int]:
         """Return the requests received, and the responses and watch events sent, since the last `srst`."""
@@ -149,7 +150,7 @@ def _mode(server: ServerView, status: GroupStatus) -> str:
 
 
 def _isro(server: ServerView) -> Iterator[str]:
-    yield "ro" if server.read_only.is_active else "rw" if server.is_serving() else "null"
+    yield "null" if not server.is_serving() else "ro" if server.read_only.is_active else "rw"
 
 
 def _srvr(server: ServerView, *, lists_clients: bool = False) -> Iterator[str]:
@@ -342,7 +343,8 @@ _Command = Callable[[ServerView], Iterable[str]]
 
 _ALWAYS_AVAILABLE: Final[Mapping[str, _Command]] = MappingProxyType(
     {
-        "ruok": lambda server: ["imok"],
+        # As in ZooKeeper, a server in an error state does not respond.
+        "ruok": lambda server: [] if server.config.is_disk_hung() else ["imok"],
         "isro": _isro,
         "envi": _envi,
         "gtmk": lambda server: [str(server.counters.trace_mask)],
