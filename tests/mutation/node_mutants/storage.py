@@ -14,6 +14,22 @@ _SNAPSHOTS: Final = "quorate.storage.snapshots"
 
 MUTANTS: Final = (
     Mutant(
+        "hung_fsync_unnoticed",
+        "A node with a hung disk fails its readiness check: an fsync in a thread is never considered hung",
+        (
+            Change(
+                "quorate.node.monitoring.stall_detector",
+                "self.is_sync_in_flight and self._sync_elapsed_ms >= self.hung_ms",
+                "False",
+            ),
+        ),
+    ),
+    Mutant(
+        "hung_node_stays_connected",
+        "A group that cannot commit has no leader: a node with a hung disk keeps exchanging heartbeats",
+        (Change("quorate.node.node", "self.peer_status.disconnect_all()", "pass"),),
+    ),
+    Mutant(
         "wal_without_fsync",
         "Acknowledged entries and votes survive power loss: the WAL never calls fsync",
         (

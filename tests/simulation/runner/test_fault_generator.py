@@ -85,7 +85,7 @@ def test_protocol_specific_sequences_are_generated_only_for_that_protocol() -> N
 def test_runs_use_different_sets_of_faults() -> None:
     fault_sets = [frozenset(injection.fault for injection in plan) for plan in _plans(100)]
     assert len(set(fault_sets)) > 80
-    assert sum(len(fault_set) == 1 for fault_set in fault_sets) >= 5
+    assert sum(len(fault_set - {"hung-disk"}) == 1 for fault_set in fault_sets) >= 5
     assert sum(len(fault_set) > 12 for fault_set in fault_sets) >= 5
 
 

@@ -211,6 +211,15 @@ class FaultState:
 
         return self._add_setting(("failing disk", str(node)), _max_or(0), apply, 1)
 
+    def hang_syncs(self, node: int, until_s: float) -> Undo:
+        """Keep a node's syncs from returning before the true time `until_s`."""
+        disk = self._cluster.disks[node]
+
+        def apply(hung_until_s: float) -> None:
+            disk.hung_until_s = hung_until_s
+
+        return self._add_setting(("hung disk", str(node)), _max_or(0.0), apply, until_s)
+
     def fill_disk(self, node: int, free_bytes: float) -> Undo:
         """Limit a node's disk so that only `free_bytes` remain."""
         disk = self._cluster.disks[node]

@@ -82,7 +82,8 @@ class World:
         self.operator = SimulatedOperator(cluster, observer, self.coverage, on_violation)
         self.groups = GroupOperator(cluster, self.operator, self.coverage, on_violation)
         self.shards = ShardOperator(cluster, self.operator, self.groups, self.coverage, on_violation)
-        self._on_violation = on_violation
+        self.on_violation = on_violation
+        self.injection_count = 0
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
         """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""
         self._last_id = 0
@@ -120,6 +121,7 @@ class World:
         """Start a fault now, and schedule its end."""
         if self._healed:
             return
+        self.injection_count += 1
         undo = fault.inject(self, injection)
         if undo is None:
             return
@@ -127,6 +129,9 @@ class World:
         fault_id = self._last_id
         self._active_faults[fault_id] = undo
         self.simulation.after(injection.for_s, self._end_fault, fault_id, injection)
+
+    def has_active_faults(self) -> bool:
+        return bool(self._active_faults)
 
     def _end_fault(self, fault_id: int, injection: Injection) -> None:
         undo = self._active_faults.pop(fault_id, None)
@@ -393,7 +398,7 @@ class World:
             self._wipe_and_restart(node)
             return
         if not self._is_explained_by_fault(node, error, was_serving):
-            self._on_violation(Violation("node failed", f"node {node}: {reason}").caused_by(error))
+            self.on_violation(Violation("node failed", f"node {node}: {reason}").caused_by(error))
             return
         if node in self.fault_state.had_failing_syncs and self.random.random() < 0.5:
             # A failing device often takes the whole machine down.
@@ -421,7 +426,7 @@ class World:
         """Handle a node that quarantined its corrupt data directory and is restarting with an empty one."""
         self.record_trace("start", f"corrupt data directory quarantined: {reason}", f"node-{node}")
         if node not in self.operator.corrupted:
-            self._on_violation(
+            self.on_violation(
                 Violation("node failed", f"node {node} found corruption that no fault injected: {reason}")
             )
             return

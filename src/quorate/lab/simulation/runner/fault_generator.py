@@ -12,8 +12,8 @@ Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, whic
 It uses a separate random generator, so it does not affect the rest of the schedule.
 
 With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
-moved and dropped during much of the run. The faults of sharded runs last as long. All these choices also use separate
-random generators.
+moved and dropped during much of the run. The faults of sharded runs last as long. With some seeds, disks hang for
+longer than a burst. All these choices also use separate random generators.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from quorate.lab.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED
 from quorate.lab.simulation.faults.base import FaultContext
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import GroupChurn
+from quorate.lab.simulation.faults.hung_disk import HungDisk
 from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
 from quorate.lab.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
 from quorate.lab.simulation.runtime.plan import Injection
@@ -47,6 +48,10 @@ SLOW_DISKS_PROBABILITY = 0.15
 """The fraction of seeds in which disks are permanently slow."""
 GROUP_CHURN_PROBABILITY = 0.4
 """The fraction of seeds in which the group directory changes."""
+HUNG_DISK_PROBABILITY = 0.2
+"""The fraction of seeds in which disks hang. In half of them, the hang replaces the bursts that overlap it, because its
+check needs an otherwise healthy cluster.
+"""
 SHARD_FAULT_PROBABILITY = 0.65
 """The fraction of sharded runs that have each of the faults in `faults.shards`."""
 RARE_SCENARIO_PROBABILITY = 0.5
@@ -64,7 +69,7 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
     injections = [
         *_generate_lasting(Random(f"{seed}/lasting"), context, names, PersistentSlowDisk.name, SLOW_DISKS_PROBABILITY),
         *_generate_lasting(Random(f"{seed}/groups"), context, names, GroupChurn.name, GROUP_CHURN_PROBABILITY),
-        *_generate_transient(seed, context, names),
+        *_add_hung_disk(Random(f"{seed}/hung"), context, names, _generate_transient(seed, context, names)),
     ]
     for name in SHARDED_ONLY_FAULTS if context.is_sharded else ():
         injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
@@ -86,7 +91,7 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     These are background faults, bursts and possibly a rare-path scenario.
     """
     random = Random(f"{seed}/faults")
-    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name}
+    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name, HungDisk.name}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
     if not enabled:
         return []
@@ -128,13 +133,26 @@ def _add_rare_scenario(
     length_s = random.uniform(*scenario.duration_range_s)
     begin_s = random.uniform(context.begin_s + FIRST_BURST_DELAY_RANGE_S[1], context.end_s - length_s)
     burst = replace(context, begin_s=begin_s, end_s=begin_s + length_s)
-    # Remove the injections that overlap the scenario, but keep the background faults, which last for the whole run.
-    non_overlapping = [
+    return _clear_period(injections, context, burst.begin_s, burst.end_s) + scenario.generate(random, burst)
+
+
+def _add_hung_disk(
+    random: Random, context: FaultContext, names: Sequence[str], injections: list[Injection]
+) -> list[Injection]:
+    for hang in _generate_lasting(random, context, names, HungDisk.name, HUNG_DISK_PROBABILITY):
+        if random.random() < 0.5:
+            injections = _clear_period(injections, context, hang.at_s, hang.at_s + hang.for_s)
+        injections = [*injections, hang]
+    return injections
+
+
+def _clear_period(injections: list[Injection], context: FaultContext, begin_s: float, end_s: float) -> list[Injection]:
+    """Remove the injections that overlap a period, but keep the background faults, which last for the whole run."""
+    return [
         item
         for item in injections
-        if item.at_s == context.begin_s or item.at_s > burst.end_s or item.at_s + item.for_s < burst.begin_s
+        if item.at_s == context.begin_s or item.at_s > end_s or item.at_s + item.for_s < begin_s
     ]
-    return non_overlapping + scenario.generate(random, burst)
 
 
 def _choose_faults(random: Random, enabled: list[str]) -> list[str]:
