@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
@@ -123,11 +123,12 @@ class ClusterView:
         """Return the status of a group on each node that reports it."""
         return {s.node: group for s in self.statuses() for group in s.groups if group.group == group_id}
 
-    def absence_warnings(self) -> list[str]:
-        """Return a message for each node that does not respond, has failed, or is not a member yet."""
-        statuses = self.statuses()
+    def absence_warnings(self, exclude: Collection[int] = ()) -> list[str]:
+        """Return a message for each node, except those in `exclude`, that is silent, failed, or not a member yet."""
+        nodes = [node for node in self.nodes if node.node not in exclude]
+        statuses = [node.response.status for node in nodes if node.response is not None]
         return [
-            *(f"node {node.node} is not responding: {node.error}" for node in self.nodes if node.response is None),
+            *(f"node {node.node} is not responding: {node.error}" for node in nodes if node.response is None),
             *(f"node {status.node} has failed: {status.failure}" for status in statuses if status.failure),
             *(
                 f"node {status.node} is {status.state}: {status.waiting_for or 'waiting for the other nodes'}"
@@ -197,16 +198,28 @@ class ClusterView:
 
     def rejection_warnings(self) -> list[str]:
         """Return a message for each reason why the cluster would reject requests even though it has a leader."""
-        disk_full = [
-            f"node {status.node} is rejecting writes: its disk is full"
-            for status in self.statuses()
-            if status.disk_full
+        return [
+            *self.hung_disk_warnings(),
+            *self.full_disk_warnings(),
+            *self.failing_service_warnings(),
+            *self.unready_leader_warnings(),
+            *self.alarm_warnings(),
         ]
-        not_ready = [
+
+    def hung_disk_warnings(self) -> list[str]:
+        return [f"node {s.node} is not serving: its disk is hung" for s in self.statuses() if s.disk_hung]
+
+    def full_disk_warnings(self) -> list[str]:
+        return [f"node {s.node} is rejecting writes: its disk is full" for s in self.statuses() if s.disk_full]
+
+    def unready_leader_warnings(self) -> list[str]:
+        return [
             f"node {leadership.leader} is the leader of {service} but is not ready for requests yet"
             for service, leadership in self.leaders().items()
             if leadership is not None and not leadership.ready
         ]
+
+    def alarm_warnings(self) -> list[str]:
         alarms = {
             f"{group.name} is rejecting requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
             for status in self.statuses()
@@ -218,12 +231,14 @@ class ClusterView:
             for service, quota in self.fullest_quotas().items()
             if quota.is_reached
         ]
-        unserved = [
+        return sorted(alarms) + quotas
+
+    def failing_service_warnings(self) -> list[str]:
+        return [
             f"node {status.node} cannot serve {service}: {problem}"
             for status in self.statuses()
-            for service, problem in status.service_problems.items()
+            for service, problem in status.failing_services().items()
         ]
-        return disk_full + unserved + not_ready + sorted(alarms) + quotas
 
     def fullest_quotas(self) -> dict[str, QuotaStatus]:
         """Return the storage quota of each service on the node that has used the largest part of it."""
@@ -240,8 +255,8 @@ class ClusterView:
         used, limit = format_bytes(quota.used_bytes), format_bytes(quota.limit_bytes)
         return f"it uses {used} of its quota of {limit}{origin}{advice}"
 
-    def partition_warnings(self) -> list[str]:
-        """Return one message for each member that is cut off from a leader which the quorum follows."""
+    def partition_warnings(self, exclude: Collection[int] = ()) -> list[str]:
+        """Return one message for each member, except those in `exclude`, that is cut off from a confirmed leader."""
         statuses = {status.node: status for status in self.statuses()}
         messages: dict[int, str] = {}
         for group_id, service in self.group_names.items():
@@ -249,7 +264,7 @@ class ClusterView:
             if leadership is None or group_id == CLUSTER_GROUP:
                 continue
             leader = statuses[leadership.leader]
-            members = {member.node for member in leader.members if not member.leaving} - {leader.node}
+            members = {member.node for member in leader.members if not member.leaving} - {leader.node, *exclude}
             for view in self.nodes:
                 if view.node in members and (symptom := _partition_symptom(view, leader, group_id)):
                     messages.setdefault(
@@ -422,7 +437,7 @@ def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int)
         is_lost = view.is_unreachable and not is_connected(leader, view.node)
         return "is down or partitioned: it responds neither to this command nor to" if is_lost else None
     status = view.response.status
-    if status.state != "member":
+    if status.state != "member" or status.disk_hung:
         return None
     if not (is_connected(leader, status.node) and is_connected(status, leader.node)):
         return "is partitioned: it has no connection to"

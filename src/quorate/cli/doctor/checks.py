@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
-from quorate.cli.common.cluster_status import format_expiry, format_nodes
+from quorate.cli.common.cluster_status import ClusterView, format_expiry, format_nodes, group_quorum, shard_of
 from quorate.cli.common.exposure_check import (
     crl_warnings,
     extra_ca_warnings,
@@ -43,6 +43,11 @@ MACHINE_DEPENDENT = (
     *(spec.quota_setting for spec in SERVICES.values()),
 )
 """Shared settings that differ for a good reason if the machines do. A difference is only a warning."""
+
+FREE_SPACE_ADVICE = "grow the volume or free some space, but never delete files from log/ or snapshots/"
+HUNG_DISK_ADVICE = "repair or reattach the disk (see `dmesg`), after which the node resumes; or replace the node"
+FROZEN = "accepts connections but does not respond: its process is blocked on a hung disk, or suspended"
+FROZEN_ADVICE = "run `ps -o stat PID` on its machine: in state D, repair the disk; in state T, send SIGCONT"
 
 
 class Result(enum.IntEnum):
@@ -134,16 +139,21 @@ def _describe_difference(values: Mapping[int, str]) -> str | None:
 def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
     view = survey.view
     if not view.statuses():
-        yield Finding(Result.FAIL, survey.error)
+        yield from (Finding(Result.FAIL, f"{address} {FROZEN}", FROZEN_ADVICE) for address in survey.frozen)
+        yield Finding(Result.FAIL, survey.error, "" if survey.frozen else "start the nodes, or read their logs")
         return
-    yield from _findings(Result.FAIL, view.absence_warnings(), "check the node's process, log and admin address")
-    if leaderless := [name for group, name in view.group_names.items() if view.leadership(group) is None]:
-        message = f"no leader with a confirmed quorum for {', '.join(leaderless)}"
-        yield Finding(Result.FAIL, message, "start or reconnect the missing voters")
-    yield from _findings(Result.FAIL, [*view.partition_warnings(), *view.resync_warnings()])
+    # Causes precede their symptoms, because the summary has room for only a few findings.
+    yield from _check_availability(survey)
+    yield from _findings(Result.FAIL, view.resync_warnings())
+    yield from _findings(Result.FAIL, view.full_disk_warnings(), FREE_SPACE_ADVICE)
     yield from _findings(
-        Result.FAIL, [*view.rejection_warnings(), *view.divergence_warnings()], "see the troubleshooting guide"
+        Result.FAIL, view.failing_service_warnings(), "fix the error in the node's log, then restart it if needed"
     )
+    yield from _findings(Result.FAIL, view.alarm_warnings())
+    yield from _findings(
+        Result.FAIL, [*view.unready_leader_warnings(), *view.divergence_warnings()], "see the troubleshooting guide"
+    )
+    yield from _check_recovered_voters(view)
     yield from _findings(Result.FAIL, view.lag_warnings(), "wait, or check the node's disk, CPU and network")
     yield from _findings(
         Result.WARN, [*view.membership_change_warnings(), *view.outbound_warnings(), *view.dead_letter_warnings()]
@@ -155,6 +165,70 @@ def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
         backup_warnings.append(f"a backup to {backup.destination} is OVERDUE: {found}")
     yield from _findings(Result.WARN, backup_warnings, "check the backup destination and settings")
     yield Finding(Result.OK, f"all members ({len(view.nodes)}) respond and have caught up")
+
+
+def _check_availability(survey: Survey) -> Iterator[Finding]:
+    """Yield the reasons why nodes are missing from their groups, and then the groups that have no leader."""
+    view = survey.view
+    frozen = [node.node for node in view.nodes if node.admin in survey.frozen]
+    hung = [status.node for status in view.statuses() if status.disk_hung]
+    # A voter returns to the state "joining" only if it starts with an empty data directory.
+    empty = [status.node for status in view.statuses() if status.state == "joining"]
+    if len(empty) == len(view.nodes):
+        yield Finding(
+            Result.FAIL,
+            f"no node has any data: {format_nodes(empty)} started with an empty data directory",
+            "mount the original volumes, or restore a backup with `quorate snapshot restore` "
+            "(see backup.md or kubernetes.md in docs/operations); to form a new cluster, remove `join = true`",
+        )
+        return
+    wiped = [node for node in empty if node in view.voters()]
+    leaderless = {group: name for group, name in view.group_names.items() if view.leadership(group) is None}
+    if any(not _can_elect_without(view, group, wiped) for group in leaderless):
+        survivors = [node for node in view.voters() if node not in wiped]
+        yield Finding(
+            Result.FAIL,
+            f"the quorum is lost: {format_nodes(wiped)} lost the data directory, and a resync needs a quorum",
+            "mount the original volumes if they still exist; otherwise stop all nodes, run `quorate recover` on "
+            f"{'' if len(survivors) == 1 else 'one of '}{format_nodes(survivors)}, and add the others again "
+            "(see disaster-recovery.md or kubernetes.md in docs/operations)",
+        )
+        return
+    yield from _findings(Result.FAIL, view.hung_disk_warnings(), HUNG_DISK_ADVICE)
+    yield from (Finding(Result.FAIL, f"node {node} {FROZEN}", FROZEN_ADVICE) for node in frozen)
+    yield from _findings(Result.FAIL, view.absence_warnings(frozen), "check the node's process, log and admin address")
+    if leaderless:
+        if silent := [node for node in view.unqueried_nodes() if node not in frozen]:
+            advice = f"start or reconnect {format_nodes(silent)}"
+        elif frozen or hung:
+            advice = ""
+        elif any(not member.connected for status in view.statuses() for member in status.members):
+            advice = "all nodes are running, so check the network between their peer ports, and their logs"
+        else:
+            advice = "if this persists, read the logs: a majority of the replicas may have lost its data"
+        yield Finding(Result.FAIL, f"no leader with a confirmed quorum for {', '.join(leaderless.values())}", advice)
+    yield from _findings(Result.FAIL, view.partition_warnings(frozen))
+
+
+def _can_elect_without(view: ClusterView, group_id: int, absent: Sequence[int]) -> bool:
+    """Return whether a group that runs on all members keeps an election quorum. This is true for any shard."""
+    replicas = [replica for replica in view.replicas(group_id).values() if replica.voters]
+    if not replicas or shard_of(view.group_names[group_id]) is not None:
+        return True
+    newest = max(replicas, key=lambda replica: (replica.term, replica.last_index))
+    return group_quorum(newest).phase_1.is_quorum({*newest.voters, *newest.old_voters} - {*absent})
+
+
+def _check_recovered_voters(view: ClusterView) -> Iterator[Finding]:
+    """Warn until a recovered cluster has been grown again. A cluster that was created small is so on purpose."""
+    count = len(view.voters())
+    if 0 < count < 3 and any(status.recovered for status in view.statuses()):
+        yield Finding(
+            Result.WARN,
+            f"the cluster was restored or recovered, and has only {'one voter' if count == 1 else 'two voters'}: "
+            "it tolerates no failure",
+            "add nodes with `quorate member add` and `quorate member promote` until three vote",
+        )
 
 
 def _check_configuration(survey: Survey) -> Iterator[Finding]:
@@ -261,12 +335,11 @@ def _next_snapshot_bytes(status: NodeStatus) -> int:
 
 def _check_free_space(survey: Survey) -> Iterator[Finding]:
     yield from _missing_diagnostics(survey)
-    advice = "grow the volume or free some space, but never delete files from log/ or snapshots/"
     diagnostics, all_free_bytes = _diagnostics(survey), []
     for status in survey.view.statuses():
         node, found = status.node, diagnostics.get(status.node)
         if status.disk_full:
-            yield Finding(Result.FAIL, f"the disk of node {node} is full", advice)
+            yield Finding(Result.FAIL, f"the disk of node {node} is full", FREE_SPACE_ADVICE)
         elif found is not None and found.free_bytes is None:
             yield Finding(Result.UNKNOWN, f"node {node} was not checked: {found.disk_error}", "check its disk")
         elif found is not None and found.free_bytes is not None:
@@ -277,7 +350,7 @@ def _check_free_space(survey: Survey) -> Iterator[Finding]:
                     Result.FAIL if found.free_bytes < needed_bytes else Result.WARN,
                     f"node {node} has {format_bytes(found.free_bytes)} free, and may need "
                     f"{format_bytes(needed_bytes)} for its next snapshot",
-                    advice,
+                    FREE_SPACE_ADVICE,
                 )
     if all_free_bytes:
         yield Finding(Result.OK, f"every node has at least {format_bytes(min(all_free_bytes))} free")

@@ -138,6 +138,8 @@ def _node_fault(survey: Survey, status: NodeStatus) -> str | None:
         return "is resyncing"
     if status.disk_full:
         return "has a full disk"
+    if status.disk_hung:
+        return "has a hung disk"
     if report.diagnostics is None:
         return f"did not report on its disk ({report.error})"
     return report.diagnostics.disk_error and f"cannot write to its disk ({report.diagnostics.disk_error})"

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from quorate.cli.common.admin_client import (
     AdminRequestError,
     Endpoints,
+    UnreachableError,
     fetch_diagnostics,
     fetch_shards,
+    fetch_status,
 )
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, query_cluster
+from quorate.cli.common.cluster_status import STATUS_TIMEOUT_S, ClusterView, NodeQueryResult, query_cluster
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import to_command_error
 from quorate.net.wire.admin import Diagnostics, ShardList
+from quorate.node.config.address import Address
 from quorate.node.config.protocols import CLUSTER_GROUP
 
 REQUEST_TIMEOUT_S = 6.0
@@ -47,6 +50,8 @@ class Survey:
     """The placement according to the leader of the cluster group, if it was requested and received."""
     error: str = ""
     """Why no node responded, or why the placement is missing."""
+    frozen: Sequence[Address] = ()
+    """The admin addresses at which the kernel accepts connections, but the process does not respond."""
 
 
 async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> Survey:
@@ -58,20 +63,41 @@ async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> 
                 await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
                 view = await query_cluster(endpoints)
     except AdminRequestError as error:
-        return Survey(ClusterView(()), error=to_command_error(error).message)
+        frozen = await _find_frozen(endpoints.addresses, endpoints.credentials)
+        return Survey(ClusterView(()), error=to_command_error(error).message, frozen=frozen)
     if not view.statuses():
         return Survey(view, error="the nodes stopped responding")
     responding = {node.node: node for node in view.nodes if node.response is not None}
-    results = await asyncio.gather(*(_query_node(node, endpoints.credentials) for node in responding.values()))
+    results, frozen = await asyncio.gather(
+        asyncio.gather(*(_query_node(node, endpoints.credentials) for node in responding.values())),
+        _find_frozen([node.admin for node in view.nodes if node.admin and node.is_unreachable], endpoints.credentials),
+    )
     reports = dict(zip(responding, results, strict=True))
     if with_shards and view.shard_leaders() and (leadership := view.leadership(CLUSTER_GROUP)) is not None:
         admin = responding[leadership.leader].admin
         assert admin is not None
         try:
-            return Survey(view, reports, await fetch_shards(admin, endpoints.credentials, REQUEST_TIMEOUT_S))
+            shards = await fetch_shards(admin, endpoints.credentials, REQUEST_TIMEOUT_S)
         except AdminRequestError as error:
-            return Survey(view, reports, error=str(error))
-    return Survey(view, reports)
+            return Survey(view, reports, error=str(error), frozen=frozen)
+        return Survey(view, reports, shards, frozen=frozen)
+    return Survey(view, reports, frozen=frozen)
+
+
+async def _find_frozen(addresses: Sequence[Address], credentials: Credentials) -> list[Address]:
+    """Return the addresses that accept a connection and then time out. That rules out the network and the machine."""
+
+    async def is_frozen(address: Address) -> bool:
+        try:
+            _, writer = await asyncio.wait_for(asyncio.open_connection(*address), STATUS_TIMEOUT_S)
+            writer.close()
+            await fetch_status(address, credentials, STATUS_TIMEOUT_S)
+        except (AdminRequestError, OSError, UnicodeError) as error:
+            return isinstance(error, UnreachableError)
+        return False
+
+    results = await asyncio.gather(*map(is_frozen, addresses))
+    return [address for address, result in zip(addresses, results, strict=True) if result]
 
 
 async def _query_node(node: NodeQueryResult, credentials: Credentials) -> NodeReport:

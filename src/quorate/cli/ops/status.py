@@ -68,8 +68,8 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
     """Show the nodes and health of a running cluster.
 
     Exits with code 1 if a service has no leader with a confirmed quorum, or if a node is partitioned from the leader,
-    rejects writes, has diverged, has an expired certificate, or is less protected than its peers. Otherwise exits with
-    code 0, even if a minority of the nodes is stopped.
+    rejects writes, has a hung disk, cannot serve a service, has diverged, has an expired certificate, or is less
+    protected than its peers. Otherwise exits with code 0, even if a minority of the nodes is stopped.
     """
     view = fetch_cluster_view(endpoints)
     click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view))
@@ -210,7 +210,8 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     leaderless = [service for service in leaders if service in without_quorum]
     has_many = len(view.services()) > 1
     if not voters:
-        summary = "NO QUORUM: the cluster is not formed yet"
+        is_waiting = all(status.state == "joining" for status in view.statuses())
+        summary = f"NO QUORUM: {'no responding node has any data' if is_waiting else 'the cluster is not formed yet'}"
     elif view.is_quorum_unknown():
         summary = f"quorum unknown: this command could not reach {format_nodes(view.unqueried_nodes())}"
     elif leaderless:
