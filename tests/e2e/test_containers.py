@@ -15,6 +15,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+import yaml
 
 import quorate
 from tests.support.e2e.cluster import eventually, running
@@ -63,6 +64,7 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
         with pytest.raises(ApiError, match="unknown field"):
             create({**pod, "spec": {**pod_spec, "misspelled": True}})
         create({**pod, "spec": pod_spec})
+        create(yaml.safe_load((MANIFESTS / "maintenance-pod.yaml").read_text()))
     finally:
         api.close()
 
@@ -216,7 +218,7 @@ def add_node(pods: StatefulSet, manifests: Path, acknowledged: list[str]) -> Non
     wait_for_writes(acknowledged)
 
 
-def test_pods_recover_from_a_full_restart_rescaling_and_a_restore(tmp_path: Path) -> None:
+def test_pods_recover_from_a_full_restart_rescaling_and_lost_volumes(tmp_path: Path) -> None:
     require_program("kubectl")
     run_isolated(recover_pods, tmp_path)
 
@@ -244,16 +246,34 @@ def recover_pods(directory: Path) -> None:
     assert_greeting(pods)
 
     assert operate(pods, f"snapshot save {directory}/backup.quorate")
+    page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text().replace("\\\n", "")
+    recover, *restore = re.findall(r"exec quorate-maintenance -- (.*)", page)
+    recover_lost_volumes(pods, [1, 2], "the quorum is lost: nodes 1, 2", [recover])
+    recover_lost_volumes(pods, [0, 1, 2], "no node has any data", restore)
+
+
+def recover_lost_volumes(pods: StatefulSet, lost: list[int], diagnosis: str, commands: list[str]) -> None:
+    """Follow "Recover from lost volumes". `commands` are those that the page runs in the maintenance pod."""
+    for index in lost:
+        pods.delete(index)
+        shutil.rmtree(pods.volume("data", index))
+    for index in lost:
+        pods.start(index)
+    for pod in pods.pods.values():
+        is_diagnosed = partial(pod.execute, ["sh", "-c", f"quorate doctor | grep '{diagnosis}'"])
+        eventually(is_diagnosed, f"doctor names the cause in {pod.spec.name}", TIMEOUT_S, 1)
     for index in range(3):
         pods.delete(index)
+    maintenance = pods.start_other_pod(MANIFESTS / "maintenance-pod.yaml")
+    shell(f"install -m 644 backup.quorate {maintenance.spec.mounts['/tmp']}")
+    for command in commands:
+        assert maintenance.execute(command.split())
+    maintenance.process.kill()
+    for index in (1, 2):
         shutil.rmtree(pods.volume("data", index))
     for index in range(3):
         pods.start(index)
-    shell(f"install -m 644 backup.quorate {pods.volume('tmp', 0)}")
-    restore = f"quorate snapshot restore /tmp/backup.quorate --data restored --node 0 --peer {peer_address(0)}"
-    assert pods.pods[0].execute(["sh", "-ec", f"cd /var/lib/quorate; {restore}; mv data old; mv restored data"])
-    pods.delete(0)
-    pods.start(0)
+    pods.wait_until_ready(0)
     for index in (1, 2):
         add_member(pods, index)
     assert_greeting(pods)

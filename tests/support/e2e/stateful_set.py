@@ -66,6 +66,23 @@ class StatefulSet:
         self.pods[index] = pod
         self._publish()
 
+    def start_other_pod(self, manifest: Path) -> Container:
+        """Start the Pod in a file, which may mount a claim of the StatefulSet."""
+        pod = yaml.safe_load(manifest.read_text())
+        name, security, [container] = pod["metadata"]["name"], pod["spec"]["securityContext"], pod["spec"]["containers"]
+        volumes = {}
+        for volume in pod["spec"]["volumes"]:
+            if "persistentVolumeClaim" in volume:
+                volumes[volume["name"]] = self._network.directory / volume["persistentVolumeClaim"]["claimName"]
+            else:
+                volumes[volume["name"]] = Path(tempfile.mkdtemp(dir=self._network.directory))
+                volumes[volume["name"]].chmod(0o777)
+        mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
+        groups = (security["runAsGroup"], security["fsGroup"])
+        return Container(
+            self._network, ContainerSpec(name, container["command"], {}, mounts, security["runAsUser"], groups)
+        )
+
     def wait_until_ready(self, index: int) -> None:
         eventually(lambda: self.probe(self.pods[index], "readinessProbe"), f"pod {index} is ready", TIMEOUT_S, 0.2)
         assert self.probe(self.pods[index], "livenessProbe")
