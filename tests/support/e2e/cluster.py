@@ -138,6 +138,8 @@ class Node:
         self.paused = False
         self.source: Path | None = None
         """Source directory of another release to run, or None to run the code under test."""
+        self.variables: dict[str, str] = {}
+        """Additional environment variables."""
         directory.mkdir(parents=True, exist_ok=True)
         self.config_path.write_text(render_config(config))
 
@@ -169,7 +171,7 @@ class Node:
                 stderr=log,
                 pass_fds=(stop_fd,),
                 start_new_session=True,
-                env=None if self.source is None else {**os.environ, "PYTHONPATH": str(self.source)},
+                env=os.environ | self.variables | ({} if self.source is None else {"PYTHONPATH": str(self.source)}),
             )
 
     def is_running(self) -> bool:

@@ -1,4 +1,4 @@
-"""Libraries for `LD_PRELOAD` that give a real process a slow disk or a wrong clock."""
+"""Libraries for `LD_PRELOAD` that give a real process a faulty disk or a wrong clock."""
 
 from __future__ import annotations
 
@@ -24,6 +24,42 @@ int fdatasync(int descriptor) {
 }
 """
 """Each sync takes 200 to 500 ms while the file that `SLOW_SYNCS_WHILE` names exists."""
+
+FAULTY_DISK = r"""
+#define _GNU_SOURCE
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+static int is(const char *fault) {
+    char path[4096];
+    snprintf(path, sizeof path, "%s/%s", getenv("DISK_FAULTS"), fault);
+    return access(path, F_OK) == 0;
+}
+
+static int sync_with(long call, int descriptor) {
+    if (is("slow")) usleep(30000);
+    while (is("hung") || is("frozen")) usleep(20000);
+    return syscall(call, descriptor);
+}
+
+int fsync(int descriptor) { return sync_with(SYS_fsync, descriptor); }
+int fdatasync(int descriptor) { return sync_with(SYS_fdatasync, descriptor); }
+
+ssize_t pwrite64(int descriptor, const void *data, size_t size, off64_t offset) {
+    while (is("frozen")) usleep(20000);
+    return syscall(SYS_pwrite64, descriptor, data, size, offset);
+}
+
+int posix_fallocate64(int descriptor, off64_t offset, off64_t size) {
+    return is("full") ? ENOSPC : syscall(SYS_fallocate, descriptor, 0, offset, size) ? errno : 0;
+}
+"""
+"""Each fault lasts while a file with its name exists in the directory `DISK_FAULTS`. Syncs take 30 ms while `slow`,
+and do not return while `hung`. While `frozen`, writes do not return either. While `full`, no space can be reserved.
+"""
 
 FAST_CLOCK = r"""
 #define _GNU_SOURCE
