@@ -151,21 +151,16 @@ class EtcdFrontend:
         self._metrics = EtcdMetrics(
             store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, config.quota
         )
-        endpoints = HttpEndpoints(
-            group,
-            ETCD_VERSION,
-            self._maintenance.active_alarms,
-            self._probe_read,
-            self._metrics.render,
-            config.is_disk_hung,
-        )
-        self._server = self._metrics.server = self._build_server(methods, endpoints)
+        self._server = self._metrics.server = self._build_server(methods, group)
         config.connections.has_authentication = lambda: store.auth_store.enabled
         watch_memory = config.memory.for_use(WATCHES)
         watch_memory.client_of, watch_memory.evict = config.connections.client_at, config.connections.evict
 
-    def _build_server(self, methods: Mapping[str, Method], endpoints: HttpEndpoints) -> GrpcServer:
-        config, options = self._config, self._options
+    def _build_server(self, methods: Mapping[str, Method], group: Group) -> GrpcServer:
+        config, options, alarms = self._config, self._options, self._maintenance.active_alarms
+        endpoints = HttpEndpoints(
+            group, ETCD_VERSION, alarms, self._probe_read, self._metrics.render, config.is_disk_hung
+        )
         max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
         gateway = Gateway(
             methods,
