@@ -344,9 +344,9 @@ INCIDENTS = [
     Incident(
         name="expired certificates",
         cause=expire_certificates,
-        alerts=["QuorateDown"],
+        alerts=["QuorateCertificateExpired"],
         diagnosis="certificate has expired",
-        advice="renew it with `quorate certs",
+        advice="install a valid certificate",
         remedy=renew_certificates,
     ),
     Incident(

@@ -140,7 +140,8 @@ def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
     view = survey.view
     if not view.statuses():
         yield from (Finding(Result.FAIL, f"{address} {FROZEN}", FROZEN_ADVICE) for address in survey.frozen)
-        yield Finding(Result.FAIL, survey.error, "" if survey.frozen else "start the nodes, or read their logs")
+        is_stopped = "connection refused" in survey.error  # The other errors include their own advice.
+        yield Finding(Result.FAIL, survey.error, "start the nodes, or read their logs" if is_stopped else "")
         return
     # Causes precede their symptoms, because the summary has room for only a few findings.
     yield from _check_availability(survey)
