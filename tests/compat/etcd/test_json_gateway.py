@@ -64,6 +64,9 @@ CALLS = [
         '{"compare":[{"key":"Zm9v","target":"CREATE","create_revision":0}],"success":[{"request_put":{"key":"YQ=="}}],'
         '"failure":[{"requestRange":{"key":"Zm9v"}},{"request_delete_range":{"key":"YQ=="}},{"request_txn":{}}]}',
     ),
+    (TXN, '{"compare":[{"key":"Zm9v","version":9}],"compare":[],"Failure":7}'),
+    (RANGE, '{"key":"Zm9v","keysOnly":true,"keys_only":false}'),
+    (f"{RANGE}?count_only=true", '{"key":"Zm9v","Count_Only":true}'),
     (TXN, '{"success":{}}'),
     (TXN, '{"success":[{"request_put":{"key":"YQ==","value":"8J+YgA=="}},null]}'),
     ("/v3/lease/grant", '{"ID":7,"TTL":"600"}'),

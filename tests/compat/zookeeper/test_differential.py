@@ -164,7 +164,8 @@ class RequestGenerator:
                 return op, PathAndWatch(path, client in self.one_time_watchers and rng.random() < 0.8).encode()
             case 14:
                 ops = rng.choices([Op.GET_DATA, Op.GET_CHILDREN], k=rng.randrange(4))
-                return Op.MULTI_READ, pack_multi([(op, PathAndWatch(self.path(), False).encode()) for op in ops])
+                # Both servers must ignore the watch flag.
+                return Op.MULTI_READ, pack_multi([(op, PathAndWatch(self.path(), True).encode()) for op in ops])
             case 15 | 16:
                 return Op.GET_ACL, pack_buffer(path)
             case 17 | 18:
