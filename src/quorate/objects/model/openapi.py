@@ -157,8 +157,9 @@ def _task_paths(schemas: _SchemaRegistry) -> dict[str, Any]:
     done, statuses = {"type": "boolean", "const": True}, ("403", "404", "504")
     cancel = _operation("Tasks", "Cancel a task", "cancel_task", done, statuses, schemas)
     retry = _operation("Tasks", "Retry a task now", "retry_task", done, (*statuses, "415"), schemas)
-    retry["requestBody"] = {"required": True, "content": {"application/json": {"schema": {}}}}
-    retry["description"] = "The body is ignored, but every POST needs the JSON content type."
+    no_fields = {"type": "object", "additionalProperties": False}
+    retry["requestBody"] = {"required": True, "content": {"application/json": {"schema": no_fields}}}
+    retry["description"] = "The body has no fields, but every POST needs the JSON content type."
     for operation in (cancel, retry):
         operation["responses"]["504"]["description"] = "`unknown`: the request may have taken effect"
     return {
