@@ -147,7 +147,7 @@ class Node:
         seeds = [*services, HostedService(CLUSTER_GROUP, cluster)]
         seed_names = [hosted.service.name for hosted in seeds]
         self._monitor = NodeMonitor(config, seed_names, self._now_ms, environment.wall_ms)
-        self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
+        self._scheduler = Scheduler(environment.clock, self._loop.call_soon, self._loop.call_later)
         self.memory = MemoryBudget(client_memory_bytes(config, environment.memory_limit_bytes))
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}

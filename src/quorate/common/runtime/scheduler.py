@@ -9,6 +9,10 @@ small requests low.
 
 A step is charged the time that it took, and at least `WORK_UNIT_S` for each unit of work that it yields. The budget
 therefore also runs out in the simulator, whose clock may stand still during an iteration.
+
+A few bulk steps cannot be split and take ten milliseconds, such as decoding a request or matching a regular expression.
+A write needs about a dozen iterations, so a client that repeated such a step would delay every write by a dozen of
+them. The bulk class therefore rests after a long iteration, for as long as it has run.
 """
 
 from __future__ import annotations
@@ -43,6 +47,9 @@ INLINE_SHARE_S: Final = 0.004
 """Time per iteration for handling small requests without queueing them. See `Scheduler.has_time`."""
 SHARES_S: Final = (0.004, 0.004, 0.002, 0.001)
 """Time per iteration for each `Priority`. The last two are short because a write needs several iterations."""
+MIN_REST_S: Final = 0.005
+MAX_REST_S: Final = 0.025
+"""The bulk class rests if it has run for at least the first time in one iteration, and for at most the second."""
 WORK_UNIT_S: Final = 1e-6
 TURN_S: Final = TURN_WORK * WORK_UNIT_S
 """A job keeps running until it has used this much time. A step should not take much more than a millisecond."""
@@ -116,15 +123,19 @@ class Scheduler:
         self,
         clock: Callable[[], float] | None = None,
         call_soon: Callable[[Callable[[], None]], object] | None = None,
+        call_later: Callable[[float, Callable[[], None]], object] | None = None,
     ) -> None:
         """Create a scheduler. By default it uses whichever event loop is running when it is called.
 
         Args:
             clock: Returns the time in seconds. It should also advance within an event loop iteration.
             call_soon: The event loop's `call_soon`.
+            call_later: The event loop's `call_later`. Without it, the bulk class never rests.
         """
         self.clock: Callable[[], float] = clock or _loop_clock
         self._call_soon: Callable[[Callable[[], None]], object] = call_soon or _call_soon
+        self._call_later = call_later
+        self._resting_queue: JobQueue | None = None
         self.queues: Final = [JobQueue() for _ in Priority]
         self._new_jobs: list[tuple[Job, JobQueue, Hashable]] = []
         self._is_scheduled = False
@@ -201,16 +212,24 @@ class Scheduler:
         self._new_jobs.clear()
         has_more = False
         for priority, queue in enumerate(self.queues):
-            if queue.job_count:
-                self._run_queue(queue, SHARES_S[priority])
-                has_more = has_more or queue.job_count > 0
+            if queue.job_count and queue is not self._resting_queue:
+                spent_s = self._run_queue(queue, SHARES_S[priority])
+                if spent_s >= MIN_REST_S and priority == Priority.BULK and self._call_later is not None:
+                    self._resting_queue = queue
+                    self._call_later(min(spent_s, MAX_REST_S), self._end_rest)
+                else:
+                    has_more = has_more or queue.job_count > 0
         self._is_scheduled = self._is_inline_share_new = False
         # This comes last, so that the callbacks which the jobs have scheduled, such as flushes, precede the next steps.
         if has_more or self._new_jobs:
             self._schedule()
 
-    def _run_queue(self, queue: JobQueue, share_s: float) -> None:
-        """Give turns to the flows of one class until none is left or `share_s` is spent."""
+    def _end_rest(self) -> None:
+        self._resting_queue = None
+        self._schedule()
+
+    def _run_queue(self, queue: JobQueue, share_s: float) -> float:
+        """Give turns to the flows of one class until none is left or `share_s` is spent. Return the time charged."""
         started_s, left_s = self.clock(), share_s
         while queue.turns and left_s > 0:
             flow = queue.turns.popleft()
@@ -230,6 +249,7 @@ class Scheduler:
             else:
                 del queue.flows[flow.key]
         queue.busy_s += self.clock() - started_s
+        return share_s - left_s
 
     def _run_turn(self, job: Job) -> float:
         """Advance `job` for about `TURN_S`, and return the time to charge for it."""

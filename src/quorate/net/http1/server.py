@@ -76,6 +76,8 @@ class HttpOptions:
     """Enforces `max_connections`, and lowers it while file descriptors are scarce. None gives the server its own."""
     max_body_bytes_by_path: Mapping[str, int] = field(default_factory=dict)
     """Higher limits for the paths that accept uploads."""
+    authorize_upload: Callable[[Request], Response | None] = field(default=lambda request: None, kw_only=True)
+    """Called when the body of an upload first exceeds `max_body_bytes`. If it returns a response, that is sent."""
     response_headers: Callable[[Request], tuple[tuple[str, str], ...]] | None = None
     """Returns header fields for any complete response to a request, even if the server itself rejects its body."""
     find_operation: Callable[[Request | None], OperationMetrics] | None = None
@@ -484,12 +486,19 @@ class HttpConnection(asyncio.Protocol):
                 if self._body_bytes > self._max_body_bytes():
                     self._reject_large_body()
                     return
+                if 0 < self._body_bytes - self._options.max_body_bytes <= len(event.data):
+                    assert self._request is not None
+                    if (rejection := self._options.authorize_upload(self._make_request(self._request))) is not None:
+                        self._send(rejection)
+                        return
                 if len(self._body_chunks) > MAX_BODY_CHUNKS and self._body_bytes < len(self._body_chunks) * 64:
                     self._send(text_response("the body has too many small chunks\n", HTTPStatus.BAD_REQUEST))
                     return
             elif isinstance(event, h11.EndOfMessage):
                 assert self._request is not None
-                self._respond(self._make_request(self._request))
+                request = self._make_request(self._request)
+                self._body_chunks.clear()
+                self._respond(request)
                 return
             elif isinstance(event, h11.ConnectionClosed):
                 self._transport.close()
@@ -746,7 +755,6 @@ class HttpConnection(asyncio.Protocol):
             name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
             headers[name] = f"{headers[name]}, {value}" if name in headers else value
         method, body = event.method.decode("ascii"), b"".join(self._body_chunks)
-        self._body_chunks.clear()
         path, _, query = event.target.decode("ascii").partition("?")
         return self._new_request(method, path, query, headers, body)
 

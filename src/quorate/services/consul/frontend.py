@@ -56,6 +56,7 @@ class ConsulFrontend:
             allow_half_close=False,  # A parked query is freed as soon as its client disconnects.
             connections=config.connections,
             max_body_bytes_by_path={snapshot.PATH: snapshot.MAX_ARCHIVE_BYTES},
+            authorize_upload=self.router.authorize_upload,
             find_operation=self.router.find_operation,
         )
         self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)

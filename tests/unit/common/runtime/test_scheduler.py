@@ -53,6 +53,21 @@ def test_slow_steps_do_not_starve_lower_classes() -> None:
     assert loop.log == ["slow", "low"]
 
 
+def test_bulk_class_rests_after_a_long_step_while_the_others_run() -> None:
+    loop, timers = Loop(), list[tuple[float, Callable[[], None]]]()
+    scheduler = Scheduler(lambda: loop.now_s, loop.ready.append, lambda *timer: timers.append(timer))
+    scheduler.spawn(loop.steps("long", 2, step_s=0.01), Priority.BULK)
+    loop.iterate()
+    assert not loop.ready
+    scheduler.spawn(loop.steps("small", 1), Priority.FOREGROUND)
+    loop.iterate()
+    [(delay_s, end_rest)] = timers
+    assert loop.log == ["long", "small"] and delay_s == pytest.approx(0.01)
+    end_rest()
+    loop.iterate()
+    assert loop.log == ["long", "small", "long"]
+
+
 def test_flow_with_many_jobs_gets_no_more_turns() -> None:
     loop = Loop()
     for flow in ["greedy"] * 50 + ["modest"]:

@@ -6,6 +6,7 @@ The work of a callback is measured by the bytes that it reads from the store, so
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -166,6 +167,23 @@ def test_credentials_are_checked_before_filters_and_large_bodies(monkeypatch: py
     assert cluster.get("/v1/catalog/nodes?filter=(", headers={"x-consul-token": "wrong"}).status == 403
     for headers in ({}, reader):
         assert cluster.put("/v1/agent/service/register", large, headers=headers).status == 403
+
+
+def test_large_snapshot_is_not_buffered_without_the_permission_to_restore_it() -> None:
+    cluster = secured_cluster(node_count=1)
+    frontend, rng = cluster.frontend(0), random.Random(0)
+    for key in "abc":
+        cluster.put(f"/v1/kv/{key}", rng.randbytes(500_000), headers=ROOT)
+    archive = cluster.get("/v1/snapshot", headers=ROOT).body
+
+    async def upload(token: str, sent_bytes: int) -> bytes:
+        reader, writer = await asyncio.open_connection(frontend.backend.config.host, frontend.port)
+        head = f"PUT /v1/snapshot?token={token} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(archive)}\r\n\r\n"
+        writer.write(head.encode() + archive[:sent_bytes])
+        return (await reader.readline())[9:12]
+
+    assert cluster.run(0, upload("", frontend.server.options.max_body_bytes + 1)) == b"403"
+    assert cluster.run(0, upload(ROOT["x-consul-token"], len(archive))) == b"200"
 
 
 @pytest.mark.parametrize("pattern", ["(?i)" + r"\PL|" * 100, "a{0,1000}" * 50, r"\\" + r"\pL" * 100, "(a?)" * 1_300])

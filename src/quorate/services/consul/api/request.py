@@ -46,6 +46,8 @@ TEXT: Final = "text/plain; charset=utf-8"
 DEFAULT_WAIT_S: Final = 300.0
 MAX_WAIT_S: Final = 600.0
 MAX_UINT64: Final = (1 << 64) - 1
+SMALL_INPUT_BYTES: Final = 2 << 10
+"""Parsing this much of a query or a JSON body takes at most about a millisecond."""
 EMPTY: Final = Response(HTTPStatus.OK, TEXT, b"")
 NOT_FOUND: Final = Response(HTTPStatus.NOT_FOUND, TEXT, b"")
 _TOKEN_PATH: Final = "/v1/acl/token/"

@@ -17,8 +17,9 @@ from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api import acl, events, kv, operator, process, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries
+from quorate.services.consul.api.body import MAX_ITEMS
 from quorate.services.consul.api.discovery import agent, catalog, health, members
-from quorate.services.consul.api.request import TEXT, Request, Route
+from quorate.services.consul.api.request import SMALL_INPUT_BYTES, TEXT, Request, Route
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
 from quorate.services.consul.filters import SCHEMAS
@@ -39,8 +40,6 @@ ROUTES: Final[tuple[Route, ...]] = (
 )
 _LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
 """These answer also without a quorum."""
-_SMALL_INPUT_BYTES: Final = 2 << 10
-"""Parsing this much of a query or a JSON body takes at most about a millisecond."""
 _PARAMETER_BYTES: Final = 150
 """The memory of a parsed query parameter, without its text."""
 _MAX_PREFIX_SEGMENTS: Final = 6
@@ -79,13 +78,14 @@ def _check_path(http: messages.Request) -> Response | None:
 
 
 def _has_large_json(http: messages.Request) -> bool:
-    return len(http.body) > _SMALL_INPUT_BYTES and http.method == "PUT" and not http.path.startswith("/v1/kv/")
+    return len(http.body) > SMALL_INPUT_BYTES and http.method == "PUT" and not http.path.startswith("/v1/kv/")
 
 
 def _parsing_work(http: messages.Request) -> int:
-    """Estimate a handler's work of parsing the request in the units of `Steps`, or return 0 if it is small."""
-    query_bytes = len(http.query) if len(http.query) > _SMALL_INPUT_BYTES else 0
-    return (query_bytes + _has_large_json(http) * len(http.body)) // 2
+    """Estimate a handler's work of decoding the body in the units of `Steps`, or return 0 if it is small."""
+    if not _has_large_json(http) or http.path == snapshot.PATH:
+        return 0
+    return 3 * min(sum(map(http.body.count, b",{")), MAX_ITEMS) + len(http.body) // 256
 
 
 class Router:
@@ -134,7 +134,7 @@ class Router:
         request = Request(http, prefix, self._backend, self._queries, self._access_control)
         try:
             self._check(request, prefix)
-            if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH or _parsing_work(http):
+            if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH or _has_large_json(http):
                 return self._handle_guarded(request, handler)
             result = handler(request)
         except Exception as error:
@@ -142,6 +142,17 @@ class Router:
         if isinstance(result, DeferredResponse) or not isinstance(result, Awaitable):
             return result
         return self._await_handler(request, result)
+
+    def authorize_upload(self, http: messages.Request) -> Response | None:
+        """Refuse a large snapshot before it is buffered, unless this node knows a token that may restore it."""
+        if self._backend.store.is_applying:
+            return None
+        request = Request(http, snapshot.PATH, self._backend, self._queries, self._access_control)
+        try:
+            request.authorizer.require("acl", "", "write")
+        except ConsulError as error:
+            return request.error_response(error)
+        return None
 
     def _check(self, request: Request, route_path: str) -> None:
         http = request.http
@@ -159,7 +170,7 @@ class Router:
             self._check_scope(request.query)
         if request.query.get("filter") and route_path not in SCHEMAS:
             raise ConsulError(400, f"Bad request: {route_path} does not support filter expressions")
-        if len(http.query) > _SMALL_INPUT_BYTES:
+        if len(http.query) > SMALL_INPUT_BYTES:
             http.set_held_bytes(_PARAMETER_BYTES * http.query.count("&"))
 
     def _is_audited(self, http: messages.Request) -> bool:

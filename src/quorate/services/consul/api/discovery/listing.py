@@ -12,7 +12,7 @@ from quorate.net.http1.messages import HandlerResult
 from quorate.services.consul.api.blocking import Found, Scan, run_if_small
 from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.large_body import BodyWriter
-from quorate.services.consul.api.request import Request
+from quorate.services.consul.api.request import SMALL_INPUT_BYTES, Request
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, Schema, compile_filter
 from quorate.services.consul.store import catalog_rows as rows
@@ -43,7 +43,9 @@ def find(
         with request.body_writer("use a filter") as body:
             return Found((yield from build(Listing(request, source, matches, body))), index, (index_key,))
 
-    is_short = not expression and state.count(prefix) <= MAX_INLINE_ITEMS
+    is_short = (
+        not expression and len(request.http.query) <= SMALL_INPUT_BYTES and state.count(prefix) <= MAX_INLINE_ITEMS
+    )
     return (run_if_small(state, steps) if is_short else None) or Scan((index_key,), steps, (rows.CATALOG_PREFIX,))
 
 
