@@ -305,6 +305,7 @@ class Node:
             self._scheduler,
             self.config.storage.snapshot_threshold_bytes,
             self._fail,
+            lambda: self._driver.persist(CLUSTER_GROUP, []),
         )
 
     def _build_backup_schedule(self) -> BackupSchedule:
@@ -831,4 +832,5 @@ class _NodeGroupHost:
         self.request_format = node.format_recorder.request
         self.record_format = data_dir.upgrade_format
         self.is_disk_full = disk_tracker.is_local_full
+        self.has_space_for = disk_tracker.has_space_for
         self.rejects_writes = disk_tracker.rejects_writes

@@ -160,6 +160,18 @@ class RestorableStore(Store, Protocol):
         ...
 
 
+@runtime_checkable
+class ShrinkableStore(Protocol):
+    """A store whose clients can recover from a full disk by deleting data."""
+
+    def is_cleanup(self, command: bytes) -> bool:
+        """Return whether a command only deletes data, or is needed for that. A full disk still accepts such commands.
+
+        The result must depend only on the command, which may be malformed.
+        """
+        ...
+
+
 class SnapshotChunks(Protocol):
     """An iterator over the chunks of a store's snapshot, whose state the store retains until `close` is called.
 

@@ -54,6 +54,8 @@ from quorate.storage.snapshots import (
 
 CHUNK_BYTES: Final = 256 << 10
 """The number of snapshot bytes per frame. Only the last chunk of a snapshot may be shorter."""
+UNKNOWN_SIZE: Final = 0
+"""Announces a snapshot that is streamed from memory. It ends with its first short chunk, which may be empty."""
 
 _MAGIC: Final = b"QUORBKUP"
 _PREAMBLE: Final = struct.Struct("<8sI")
@@ -108,6 +110,14 @@ class BackupGroup(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     index: int
     term: int
     size_bytes: int
+    """In the frame that announces a snapshot, this may be `UNKNOWN_SIZE`."""
+
+
+def is_valid_chunk(group: BackupGroup, offset: int, size_bytes: int) -> bool:
+    """Return whether the chunk at `offset` of an announced snapshot may have this size."""
+    if group.size_bytes == UNKNOWN_SIZE:
+        return size_bytes <= CHUNK_BYTES
+    return size_bytes == min(CHUNK_BYTES, group.size_bytes - offset)
 
 
 class BackupInfo(msgspec.Struct, frozen=True):
@@ -374,9 +384,8 @@ class _BackupFile:
             group = self._decode(body, BackupGroup)
             if group.group in groups:
                 raise self._corruption_error(self._frame_offset, f"duplicate snapshot of group {group.group}")
-            groups[group.group] = group
             self._first_chunk_offsets[group.group] = self._offset
-            self._verify_chunks(group)
+            groups[group.group] = msgspec.structs.replace(group, size_bytes=self._verify_chunks(group))
             self._local_start = self._offset, self._crc
             kind, body = self._read_frame()
         local_bytes: dict[int, int] = {}
@@ -441,11 +450,16 @@ class _BackupFile:
         finally:
             receiver.abort()
 
-    def _verify_chunks(self, group: BackupGroup) -> None:
-        for offset in range(0, group.size_bytes, CHUNK_BYTES):
+    def _verify_chunks(self, group: BackupGroup) -> int:
+        """Read the chunks of a snapshot, and return its size."""
+        size_bytes = 0
+        while True:
             kind, body = self._read_frame()
-            if kind != _CHUNK_FRAME or len(body) != min(CHUNK_BYTES, group.size_bytes - offset):
+            if kind != _CHUNK_FRAME or not is_valid_chunk(group, size_bytes, len(body)):
                 raise self._corruption_error(self._frame_offset, f"the snapshot of group {group.group} is incomplete")
+            size_bytes += len(body)
+            if len(body) < CHUNK_BYTES or size_bytes == group.size_bytes:
+                return size_bytes
 
     def slices(self, group: BackupGroup) -> Iterator[bytes]:
         """Yield the slices of a group's snapshot, verifying their checksums."""

@@ -21,6 +21,9 @@ is removed at the next startup.
 
 Snapshots are written concurrently with other work, and are synced every `WRITE_BACK_BYTES`. A single sync of several
 hundred MB at the end would delay the WAL's syncs on the same disk.
+
+A snapshot is the only way to free disk space, but needs space itself. On a disk that is running low, the store
+therefore keeps a preallocated file, the *reserve*, and writes the next snapshot into it.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ from __future__ import annotations
 import asyncio
 import re
 import struct
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -48,6 +52,7 @@ _END_BODY: Final = struct.Struct("<QQ")
 _MAX_SLICE_BYTES: Final = 1 << 30
 _FILE_NAME_PATTERN: Final = re.compile(r"(\d+)-(\d{20})-(\d{20})-([a-z0-9_]{1,32})\.snapshot")
 _PARTIAL_SUFFIX: Final = ".partial"
+_RESERVE_NAME: Final = "reserve"
 
 WRITE_BACK_BYTES: Final = 1 << 20
 _READ_CHUNK_BYTES: Final = 1 << 20
@@ -83,6 +88,32 @@ class SnapshotStore:
         self._rejected_bytes = 0
         self.directory = directory
         self._partial_count = 0
+        self._reserve_path = f"{directory}/{_RESERVE_NAME}"
+
+    def available_bytes(self) -> int:
+        """Return the size of the largest snapshot that could be written now. Raises `OSError`."""
+        return self._disk.free_bytes() + self.reserve_bytes()
+
+    def reserve_bytes(self) -> int:
+        """Return the size of the reserve, or 0 if there is none. Raises `OSError`."""
+        if not self._disk.exists(self._reserve_path):
+            return 0
+        with closing(self._disk.open(self._reserve_path)) as file:
+            return file.size()
+
+    def resize_reserve(self, size_bytes: int) -> None:
+        """Create, resize or remove the reserve. Raises `DiskFullError` or `OSError`."""
+        if not size_bytes:
+            if self._disk.exists(self._reserve_path):
+                self._disk.remove(self._reserve_path)
+            return
+        if not self._disk.exists(self.directory):
+            self._disk.make_directory(self.directory)
+        with closing(self._disk.open(self._reserve_path, create=True)) as file:
+            if size_bytes < file.size():
+                file.truncate(size_bytes)
+            else:
+                file.allocate(size_bytes)
 
     def remove_partial_files(self) -> None:
         """Remove the partial files left by a crash. No snapshot may be in the process of being written or received."""
@@ -110,13 +141,15 @@ class SnapshotStore:
         """Start writing a snapshot of local state. Raises `DiskFullError` or `OSError`."""
         path = snapshot_path(self.directory, group, index, term, service)
         info = SnapshotInfo(group, index, term, service, 0, path)
-        return SnapshotWriter(self._disk, self.directory, info, self._new_partial_path(info))
+        return SnapshotWriter(self._disk, self.directory, info, self._new_partial_path(info), self._reserve_path)
 
     def receive(self, group: int, index: int, term: int, size_bytes: int, service: str) -> SnapshotReceiver:
         """Start receiving a snapshot file from a peer. Raises `DiskFullError` if it does not fit, or `OSError`."""
         path = snapshot_path(self.directory, group, index, term, service)
         info = SnapshotInfo(group, index, term, service, size_bytes, path)
         try:
+            if self._disk.free_bytes() < size_bytes <= self.available_bytes():
+                self.resize_reserve(0)
             return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
         except DiskFullError:
             self._rejected_bytes = size_bytes
@@ -124,7 +157,7 @@ class SnapshotStore:
 
     def lacks_space(self) -> bool:
         """Return whether `receive` has rejected a snapshot for lack of space, and it still would not fit."""
-        if self._rejected_bytes and self._rejected_bytes <= self._disk.free_bytes():
+        if self._rejected_bytes and self._rejected_bytes <= self.available_bytes():
             self._rejected_bytes = 0
         return self._rejected_bytes > 0
 
@@ -170,46 +203,75 @@ class SnapshotStore:
         return f"{info.path}.{self._partial_count}{_PARTIAL_SUFFIX}"
 
 
+class _SnapshotEncoder:
+    """Encodes the parts of a snapshot file, which must be requested in order: the header, each slice, and the end."""
+
+    def __init__(self, info: SnapshotInfo) -> None:
+        header = _encode_header(info)
+        self._crc = value(header)
+        """The checksum of the header and all frames so far. Chaining the checksums detects reordered frames."""
+        self.header = header + _CRC.pack(self._crc)
+        self._slice_count = 0
+        self._slice_bytes = 0
+
+    def slice(self, slice_: bytes) -> bytes:
+        if len(slice_) > _MAX_SLICE_BYTES:
+            raise ValueError(f"a snapshot slice of {len(slice_)} bytes exceeds the limit of {_MAX_SLICE_BYTES} bytes")
+        self._slice_count += 1
+        self._slice_bytes += len(slice_)
+        return self._frame(_SLICE_FRAME, slice_)
+
+    def end(self) -> bytes:
+        return self._frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))
+
+    def _frame(self, kind: int, body: bytes) -> bytes:
+        frame_header = _FRAME_HEADER.pack(len(body), kind)
+        self._crc = extend(extend(self._crc, frame_header), body)
+        return b"".join((frame_header, _CRC.pack(self._crc), body))
+
+
 class SnapshotWriter:
     """Writes a snapshot of local state to a temporary file, which becomes visible only on `finish`.
 
     The caller must end with `finish` or `abort`, and must call `abort` after any `OSError`.
     """
 
-    def __init__(self, disk: Disk, directory: str, info: SnapshotInfo, partial_path: str) -> None:
+    def __init__(self, disk: Disk, directory: str, info: SnapshotInfo, partial_path: str, reserve_path: str) -> None:
         """Create the temporary file. Use `SnapshotStore.create` instead of calling this directly."""
         self._disk = disk
         self._directory = directory
         self._info = info
         self._partial_path = partial_path
+        self._reserve_path = reserve_path
+        # Deleting the reserve instead would let the WAL or another program take its space.
+        if disk.exists(reserve_path):
+            disk.rename(reserve_path, partial_path)
         self._file = disk.open(partial_path, create=True)
+        self._reserve_bytes = self._file.size()
         self._offset = 0
         self._unsynced_bytes = 0
-        self._slice_count = 0
-        self._slice_bytes = 0
-        header = _encode_header(info)
-        self._crc = value(header)
-        """The checksum of the header and all frames so far. Chaining the checksums detects reordered frames."""
+        self._encoder = _SnapshotEncoder(info)
         try:
-            self._append(header + _CRC.pack(self._crc))
+            self._append(self._encoder.header)
         except OSError:
             self.abort()
             raise
 
     async def write(self, slice_: bytes) -> None:
         """Append a slice, and sync if enough unsynced data has accumulated. Raises `DiskFullError` or `OSError`."""
-        if len(slice_) > _MAX_SLICE_BYTES:
-            raise ValueError(f"a snapshot slice of {len(slice_)} bytes exceeds the limit of {_MAX_SLICE_BYTES} bytes")
-        self._append_frame(_SLICE_FRAME, slice_)
-        self._slice_count += 1
-        self._slice_bytes += len(slice_)
+        self._append(self._encoder.slice(slice_))
         if self._unsynced_bytes >= WRITE_BACK_BYTES:
             self._unsynced_bytes = 0
             await self._file.sync_async()
 
     async def finish(self) -> SnapshotInfo:
         """Sync the snapshot and rename it to its final path. Raises `DiskFullError` or `OSError`."""
-        self._append_frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))
+        self._append(self._encoder.end())
+        if self._offset < self._reserve_bytes:
+            self._file.truncate(self._offset)
+            # Keep the rest for the next group, before another program takes it. A block can be lost to rounding.
+            with suppress(DiskFullError), closing(self._disk.open(self._reserve_path, create=True)) as reserve:
+                reserve.allocate(min(self._reserve_bytes - self._offset, self._disk.free_bytes()))
         await self._file.sync_async()
         self._file.close()
         self._disk.rename(self._partial_path, self._info.path)
@@ -218,20 +280,51 @@ class SnapshotWriter:
         return SnapshotInfo(info.group, info.index, info.term, info.service, self._offset, info.path)
 
     def abort(self) -> None:
-        """Delete the temporary file. This has no effect after `finish`."""
+        """Delete the temporary file, or make it the reserve again. This has no effect after `finish`."""
         self._file.close()
-        if self._disk.exists(self._partial_path):
+        if not self._disk.exists(self._partial_path):
+            return
+        if not self._reserve_bytes:
             self._disk.remove(self._partial_path)
-
-    def _append_frame(self, kind: int, body: bytes) -> None:
-        frame_header = _FRAME_HEADER.pack(len(body), kind)
-        self._crc = extend(extend(self._crc, frame_header), body)
-        self._append(b"".join((frame_header, _CRC.pack(self._crc), body)))
+            return
+        self._disk.rename(self._partial_path, self._reserve_path)
+        with closing(self._disk.open(self._reserve_path)) as file:
+            file.truncate(min(file.size(), self._reserve_bytes))
 
     def _append(self, data: bytes) -> None:
         self._file.write_at(self._offset, data)
         self._offset += len(data)
         self._unsynced_bytes += len(data)
+
+
+class SnapshotStream:
+    """Produces the bytes of a snapshot file on demand, for a node that has no space to write the file.
+
+    It implements `ReadableFile`, except that a read must not start before the previous one did.
+    """
+
+    def __init__(self, info: SnapshotInfo, slices: Iterable[bytes]) -> None:
+        self._encoder = _SnapshotEncoder(info)
+        self._slices: Iterator[bytes] | None = iter(slices)
+        self._buffer = bytearray(self._encoder.header)
+        self._buffer_offset = 0
+
+    def read_at(self, offset: int, size: int) -> bytes:
+        """Return `size` bytes, or fewer at the end. Raises `OSError` if the bytes at `offset` are not available."""
+        if not 0 <= offset - self._buffer_offset <= len(self._buffer):
+            raise OSError(f"the snapshot is streamed, and cannot jump from offset {self._buffer_offset} to {offset}")
+        del self._buffer[: offset - self._buffer_offset]
+        self._buffer_offset = offset
+        while len(self._buffer) < size and self._slices is not None:
+            if (slice_ := next(self._slices, None)) is not None:
+                self._buffer += self._encoder.slice(slice_)
+            else:
+                self._buffer += self._encoder.end()
+                self._slices = None
+        return bytes(self._buffer[:size])
+
+    def close(self) -> None:
+        self._slices = None
 
 
 class SnapshotReceiver:

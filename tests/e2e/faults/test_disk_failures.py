@@ -17,6 +17,7 @@ from kazoo.exceptions import ConnectionLoss, SystemZookeeperError
 from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
 from quorate.storage.wal.segments import iter_blocks
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
+from tests.support.e2e.small_disks import SmallDisk, mounted_disk
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -257,38 +258,10 @@ def test_wiped_node_does_not_vote_until_resynced(cluster: Cluster) -> None:
 TMPFS_BYTES = 1 << 20
 
 
-class SmallDisk:
-    """A file system of 1 MiB with a ballast file that can fill it."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self._ballast = directory / "ballast"
-
-    def fill(self) -> None:
-        with self._ballast.open("ab", buffering=0) as file, contextlib.suppress(OSError):
-            while True:
-                file.write(bytes(4096))
-
-    def free_space(self) -> None:
-        self._ballast.unlink(missing_ok=True)
-
-
 @pytest.fixture
 def small_disks(tmp_path: Path) -> Iterator[list[SmallDisk]]:
-    disks: list[SmallDisk] = []
-    try:
-        for number in range(3):
-            directory = tmp_path / f"disk-{number}"
-            directory.mkdir()
-            command = ["mount", "-t", "tmpfs", "-o", f"size={TMPFS_BYTES}", "tmpfs", str(directory)]
-            mounted = subprocess.run(command, capture_output=True, text=True, check=False)
-            if mounted.returncode:
-                pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
-            disks.append(SmallDisk(directory))
-        yield disks
-    finally:
-        for disk in disks:
-            subprocess.run(["umount", "--lazy", str(disk.directory)], check=True)
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(mounted_disk(tmp_path / f"disk-{number}", TMPFS_BYTES)) for number in range(3)]
 
 
 def start_on_small_disks(make_cluster: MakeCluster, disks: list[SmallDisk]) -> Cluster:
@@ -344,6 +317,8 @@ def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
     # The leader already rejects writes when both followers are full, which may be before it is.
     eventually(lambda: leader.require_status().disk_full, "the leader's disk is full")
     leader.wait_for_log("the disk is full")
+    backup = cluster.directory / "backup.quorate"
+    eventually(lambda: cluster.command("snapshot", "save", str(backup)).returncode == 0, "a backup is saved")
 
     # A node can start on a full disk, and the others can still elect a leader, because votes still fit. That leader may
     # not be ready: it cannot commit while its only follower has no space for the missing entries.

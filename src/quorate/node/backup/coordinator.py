@@ -18,13 +18,17 @@ The freeze lasts for one round trip to the slowest leader, and waits for no disk
 
 The cluster group is part of the cut, so the slot map fits the shards. The coordinator chooses the groups from an
 earlier directory, and therefore checks afterwards that the directory in the cut lists no others.
+
+A cluster without shards needs no cut, unless the coordinator has no space for its own snapshots. The cut then covers
+all groups, and a leader that lacks space too streams its snapshot from memory.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -69,8 +73,11 @@ class BackupCoordinator:
         self._random = random
         self._waiting: dict[tuple[NodeId, BackupRequest], asyncio.Future[BackupResponse]] = {}
 
-    async def take_cut(self) -> Cut:
+    async def take_cut(self, unsharded_groups: Collection[int] = ()) -> Cut:
         """Return a cut that holds every write acknowledged before this call. The caller must close it.
+
+        Args:
+            unsharded_groups: The groups to include besides the cluster group and those with an explicit replica set.
 
         Raises:
             SnapshotError: Every attempt failed. The message names the group that failed the last one.
@@ -78,7 +85,7 @@ class BackupCoordinator:
         for attempt in range(1, MAX_ATTEMPTS + 1):
             cut = Cut(self, self._random.randrange(0, 1 << 63))
             try:
-                await cut.take()
+                await cut.take(unsharded_groups)
             except SnapshotError as error:
                 cut.close()
                 _log.warning("attempt %d of %d to back up all shards failed: %s", attempt, MAX_ATTEMPTS, error)
@@ -123,20 +130,21 @@ class Cut:
         self._loop = asyncio.get_running_loop()
         self._keep_alive_at_s = self._loop.time() + KEEP_ALIVE_INTERVAL_S
 
-    async def take(self) -> None:
-        """Pin a snapshot of the cluster group and of each group with an explicit replica set.
+    async def take(self, unsharded_groups: Collection[int] = ()) -> None:
+        """Pin snapshots of the cluster group, of each group with an explicit replica set, and of `unsharded_groups`.
 
         Raises:
             SnapshotError: The cut failed.
         """
         # Concurrent backups take turns at the cluster group. Otherwise each could reserve half of the shards.
         await self._reserve(CLUSTER_GROUP)
-        await _run_all(map(self._reserve, self.members.directory.replica_sets()))
+        others = dict.fromkeys([*self.members.directory.replica_sets(), *unsharded_groups])
+        await _run_all(self._reserve(group) for group in others if group != CLUSTER_GROUP)
         groups = [CLUSTER_GROUP, *sorted(self.leaders.keys() - {CLUSTER_GROUP})]
         await _run_all(self._request(group, BackupStep.FREEZE) for group in groups)
         responses = await _run_all(self._request(group, BackupStep.RESUME, STEP_TIMEOUT_S) for group in groups)
         self.members = ClusterStore.deserialize(responses[0].data)
-        expected = {CLUSTER_GROUP, *self.members.directory.replica_sets()}
+        expected = {CLUSTER_GROUP, *self.members.directory.replica_sets(), *unsharded_groups}
         if changed := expected.symmetric_difference(groups):
             raise SnapshotError(f"{self._name(min(changed))} was created or dropped during the backup")
         with suppress(TimeoutError):
@@ -148,8 +156,11 @@ class Cut:
         for group in sorted(self.leaders):
             snapshot = await self._describe(group)
             yield encoder.begin_snapshot(snapshot)
-            for offset in range(0, snapshot.size_bytes, CHUNK_BYTES):
-                yield encoder.chunk((await self._read(group, BackupStep.READ, offset)).data)
+            for offset in itertools.count(0, CHUNK_BYTES):
+                chunk = (await self._read(group, BackupStep.READ, offset)).data
+                yield encoder.chunk(chunk)
+                if len(chunk) < CHUNK_BYTES or offset + CHUNK_BYTES == snapshot.size_bytes:
+                    break
 
     def close(self) -> None:
         """Let the leaders resume and release their snapshots. One that misses this does so after a timeout."""

@@ -5,6 +5,7 @@ and the open file, so cancelling it releases all three. It also ends by itself i
 
 The pinned state is written as an ordinary snapshot, which also compacts the log. It is served from the open file, which
 stays readable if a newer snapshot replaces it or the replica moves away. A slow download thus costs no memory here.
+If the disk has no space for the file, the snapshot is instead produced as it is read, and the state stays pinned.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import BackupRequest, BackupResponse, BackupStep
 from quorate.node.replication.snapshotter import SnapshotError, Snapshotter
-from quorate.storage.backup import CHUNK_BYTES, BackupGroup
+from quorate.storage.backup import CHUNK_BYTES, UNKNOWN_SIZE, BackupGroup, is_valid_chunk
 from quorate.storage.disk.api import File
+from quorate.storage.snapshots import SnapshotStream
 
 FREEZE_TIMEOUT_S: Final = 0.5
 """The longest time for which one cut holds back a group's writes. It allows for a round trip between continents."""
@@ -44,7 +46,7 @@ class _Reservation:
     expiry: asyncio.Timeout | None = None
     awaited: tuple[BackupStep, asyncio.Future[BackupRequest]] | None = None
     """The step for which the task waits."""
-    written: tuple[BackupGroup, File] | None = None
+    written: tuple[BackupGroup, File | SnapshotStream] | None = None
     problem: str = ""
 
 
@@ -116,7 +118,7 @@ class BackupParticipant:
             data = file.read_at(request.offset, CHUNK_BYTES)
         except OSError as error:
             return BackupResponse(request, f"its snapshot cannot be read: {error}")
-        is_complete = len(data) == min(CHUNK_BYTES, snapshot.size_bytes - request.offset)
+        is_complete = is_valid_chunk(snapshot, request.offset, len(data))
         return (
             BackupResponse(request, data=data) if is_complete else BackupResponse(request, "its snapshot is truncated")
         )
@@ -164,6 +166,13 @@ class BackupParticipant:
                 if group.group_id == CLUSTER_GROUP:
                     [members] = pinned.chunks = [*pinned.chunks]
                 self._send(reservation.coordinator, BackupResponse(reservation.request, data=members))
+                if snapshotter.lacks_space([group]):
+                    snapshot = BackupGroup(group.group_id, group.service_name, pinned.index, pinned.term, UNKNOWN_SIZE)
+                    reservation.written = snapshot, pinned.stream(group)
+                    try:
+                        await asyncio.get_running_loop().create_future()
+                    finally:
+                        reservation.problem = "the backup was abandoned"  # The store is about to be unpinned.
                 info = await snapshotter.write_pinned(group, pinned)
             snapshot = BackupGroup(info.group, info.service, info.index, info.term, info.size_bytes)
             reservation.written = snapshot, snapshotter.open(info)

@@ -1,8 +1,11 @@
 """Tracks which nodes have a full disk, so that the leader rejects writes that no quorum can store.
 
 A node whose disk is full notifies its peers. A leader must not accept a write that no quorum can store, because the
-client would wait for as long as the disks stay full. A leader whose own disk is full rejects every write, so it
+client would wait for as long as the disks stay full. A leader whose own disk is full rejects writes, so it
 transfers its leadership if the other voters form a quorum with free space.
+
+Commands that delete data are exempt while they fit into the active WAL segment. The next snapshot is then small enough
+for the reserve (see `storage.snapshots`), and releases the old snapshot and the WAL.
 """
 
 from __future__ import annotations
@@ -76,12 +79,12 @@ class DiskFullTracker:
         return transfers
 
     def has_space_for(self, payload_bytes: int) -> bool:
-        """Return whether the WAL, although full, can still persist entries of this size from the leader.
+        """Return whether the WAL, even if it is full, can still persist entries of this size.
 
         Twice the payload size is an upper bound on the size of the records. Most entries that the leader sent before it
         learned of the full disk are therefore still accepted.
         """
-        return 2 * payload_bytes <= max(0, self._wal.available_bytes())
+        return not self._wal.is_full or 2 * payload_bytes <= max(0, self._wal.available_bytes())
 
     def tick(self, now_ms: int) -> bool:
         """Retry allocation while the disk is full, and notify the peers.

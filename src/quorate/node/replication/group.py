@@ -51,6 +51,7 @@ from quorate.services.api import (
     ReadInfo,
     ReadOptions,
     RejectReason,
+    ShrinkableStore,
     Store,
     Waiter,
 )
@@ -111,7 +112,7 @@ class ReplicatedGroup:
         self.paused_peers: set[NodeId] = set()
         """The peers that have confirmed that they paused forwarding for the current leadership transfer."""
         self.bytes_since_snapshot = 0
-        """The size of the entries that have been applied since the last snapshot began."""
+        """The size of the entries that have been applied since the state in the last snapshot."""
         self.snapshot_index = 0
         self.snapshot_bytes = 0
         self.time_ms = 0
@@ -138,6 +139,7 @@ class ReplicatedGroup:
             leader_wait_timeout_ms,
             config.max_uncommitted_bytes,
             self._may_admit_large,
+            store.is_cleanup if isinstance(store, ShrinkableStore) else lambda _: False,
         )
         self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
         self._apply_limits = environment.apply_limits

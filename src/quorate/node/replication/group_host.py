@@ -107,6 +107,10 @@ class GroupHost(Protocol):
         """Return whether this node's WAL has no space for more entries."""
         ...
 
+    def has_space_for(self, payload_bytes: int) -> bool:
+        """Return whether this node's WAL, even if it is full, can still persist entries of this size."""
+        ...
+
     def rejects_writes(self, group_id: int) -> bool:
         """Return whether the group must reject writes, because the local disk is full or no quorum has free space."""
         ...

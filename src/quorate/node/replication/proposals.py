@@ -122,7 +122,10 @@ class ProposalQueue:
         leader_wait_timeout_ms: int,
         max_uncommitted_bytes: int,
         may_admit_large: Callable[[], bool],
+        is_cleanup: Callable[[bytes], bool],
     ) -> None:
+        """`is_cleanup` selects the commands that a full disk still accepts (see `ShrinkableStore`)."""
+        self._is_cleanup = is_cleanup
         self.admission = AdmissionController(self._on_admitted, self._on_not_admitted, may_admit_large, host.now_ms)
         self._group_id = group_id
         self._node_id = node_id
@@ -213,9 +216,17 @@ class ProposalQueue:
         """Propose or forward the pending commands, as far as leadership, disk space and backpressure allow."""
         if self.admission.needs_flush():
             self.admission.flush()
+        # The frontend is notified last, because it may submit commands that have not been checked.
+        rejected: list[Waiter] = []
         if self._pending and self._host.is_disk_full():
             # This applies to followers too: a node that cannot store a write's entry could never respond to it.
-            self.reject_pending(RejectReason.DISK_FULL)
+            self._keep_only_cleanup(rejected)
+        self._send(leadership, uncommitted_bytes, rejected)
+        if rejected:
+            self.callbacks.on_rejected(rejected, RejectReason.DISK_FULL)
+            self.admission.reject_queued(RejectReason.DISK_FULL)
+
+    def _send(self, leadership: Leadership, uncommitted_bytes: Callable[[], int], rejected: list[Waiter]) -> None:
         if self._pending:
             self._reject_stale_terms(leadership)
         is_paused = self._pause is not None
@@ -232,8 +243,7 @@ class ProposalQueue:
                 if in_flight_bytes and (self._should_linger() or self._should_delay(0, in_flight_bytes)):
                     break
                 if self._host.rejects_writes(self._group_id):
-                    self._reject_for_full_disk()
-                    return
+                    self._keep_only_cleanup(rejected)
                 if not self._propose_one(in_flight_bytes):
                     break
         elif leadership.leader is not None and self._pending and not is_paused:
@@ -405,11 +415,41 @@ class ProposalQueue:
             self._pending = deque(pending for pending in self._pending if pending.term in (None, leader_term))
             self._reject(stale, RejectReason.NO_LEADER)
 
-    def _reject_for_full_disk(self) -> None:
+    def _keep_only_cleanup(self, rejected: list[Waiter]) -> None:
+        """Drop all queued commands except deletions that fit on the full disk, and add their waiters to `rejected`.
+
+        A forwarded batch is kept or rejected as a whole.
+        """
+        kept_bytes = 0
+
+        def keeps(commands: Sequence[bytes]) -> bool:
+            nonlocal kept_bytes
+            total_bytes = kept_bytes + sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
+            if not (self._host.has_space_for(total_bytes) and all(map(self._is_cleanup, commands))):
+                return False
+            kept_bytes = total_bytes
+            return True
+
         forwarded, self._forwarded = self._forwarded, deque()
         for sender, batch in forwarded:
-            self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, True))
-        self.reject_pending(RejectReason.DISK_FULL)
+            if keeps(batch.commands):
+                self._forwarded.append((sender, batch))
+            else:
+                self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, True))
+        pending, self._pending = self._pending, deque()
+        for submission in pending:
+            commands: list[bytes] = []
+            waiters: list[Waiter] = []
+            for command, waiter in zip(submission.commands, submission.waiters, strict=True):
+                if keeps([command]):
+                    commands.append(command)
+                    waiters.append(waiter)
+                else:
+                    rejected.append(waiter)
+            if commands:
+                self._enqueue(commands, waiters, submission.term, submission.charges)
+            else:
+                self._release(submission.charges)
 
     # --- forwarded batches -------------------------------------------------------------------
 

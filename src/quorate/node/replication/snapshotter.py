@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, suppress
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -27,7 +28,7 @@ from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
 from quorate.services.api import SnapshotChunks, SnapshotLoader, Store
 from quorate.storage.disk.api import DiskFullError, File
-from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore, SnapshotWriter
+from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore, SnapshotStream, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog
 
 _log = logging.getLogger(__name__)
@@ -37,6 +38,9 @@ SLOW_CHUNK_S = 0.002
 at about the same moment.
 """
 RETRY_DELAY_MS = 30_000
+FULL_DISK_RETRY_DELAY_MS = 1_000
+"""While writes are rejected, a snapshot is retried after this time plus five times the duration of the last attempt."""
+SPACE_CHECK_INTERVAL_MS = 250
 
 
 class CorruptDataError(Exception):
@@ -60,6 +64,11 @@ class PinnedSnapshot:
         chunks = group.store.snapshot()
         self.chunks: Iterable[bytes] = chunks
         self._open_chunks: SnapshotChunks | None = chunks
+
+    def stream(self, group: ReplicatedGroup) -> SnapshotStream:
+        """Return the contents of the snapshot file, without writing one. They are readable until `close`."""
+        info = SnapshotInfo(group.group_id, self.index, self.term, group.service_name, 0, "")
+        return SnapshotStream(info, chain([msgspec.msgpack.encode(self.header)], self.chunks))
 
     def close(self) -> None:
         if self._open_chunks is not None:
@@ -85,7 +94,10 @@ class Snapshotter:
         scheduler: Scheduler,
         threshold_bytes: int,
         on_failure: Callable[[BaseException], None],
+        write_wal: Callable[[], None],
     ) -> None:
+        """`write_wal` schedules a write of the WAL's buffered records."""
+        self._write_wal = write_wal
         self._groups = groups
         self._snapshots = snapshots
         self._wal = wal
@@ -111,6 +123,13 @@ class Snapshotter:
         self._corrupt_indexes: dict[int, int] = {}
         """The index of each group's corrupt or missing snapshot, until a new snapshot replaces it."""
         self._retry_at_ms = 0
+        self._full_disk_retry_at_ms = 0
+        self._started_ms = 0
+        self._next_space_check_ms = 0
+        self._is_space_low = False
+        """Whether the next snapshot would no longer fit if the WAL grew by two more segments."""
+        self._has_run_out_of_space = False
+        """Whether the last snapshot failed because the disk was full."""
         self.last_error: SnapshotError | None = None
         """The error of the most recent snapshot attempt, if it failed."""
 
@@ -120,10 +139,19 @@ class Snapshotter:
         A snapshot is due if the group's current one is corrupt, or if its log has grown by `threshold_bytes` or by half
         the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
         volume, and the log that a restart must replay proportional to the snapshot. A snapshot is also due for a group
-        that keeps an oversized WAL from being truncated. If that group has nothing to snapshot, its uncommitted entries
-        are rewritten instead. A service's shards divide the threshold among them.
+        that keeps the WAL from being truncated, if the WAL is oversized or the disk is nearly full. If that group has
+        nothing to snapshot, its uncommitted entries are rewritten instead. A service's shards divide the threshold
+        among them.
         """
-        if self._snapshot_task is not None or now_ms < self._retry_at_ms or self._start_requested():
+        if self._snapshot_task is not None:
+            return
+        if now_ms >= self._next_space_check_ms:
+            self._next_space_check_ms = now_ms + SPACE_CHECK_INTERVAL_MS
+            with suppress(OSError):  # The next check tries again.
+                self._check_space()
+        if self._has_run_out_of_space and self._wal.is_full:
+            self._retry_at_ms = min(self._retry_at_ms, self._full_disk_retry_at_ms)
+        if now_ms < self._retry_at_ms or self._start_requested():
             return
         groups = self._groups
         for group_id in self._corrupt_indexes:
@@ -134,11 +162,41 @@ class Snapshotter:
             if group.bytes_since_snapshot >= due_bytes:
                 self.start(group)
                 return
-        if self._wal.size_bytes() > 2 * self._threshold_bytes:
-            self._wal.release_segments()  # Entries may have been rewritten since the last tick.
+        if self._wal.size_bytes() > 2 * self._threshold_bytes or self._is_space_low or self._wal.is_full:
+            self._release_segments()  # Entries may have been rewritten since the last tick.
             pinning_group = self._wal.pinning_group()
             if pinning_group is not None and pinning_group in groups and not self.start(groups[pinning_group]):
                 self._wal.rewrite_entries(pinning_group)
+
+    def _check_space(self) -> None:
+        """Keep a reserve for the largest group's next snapshot while the disk is running low. Raises `OSError`."""
+        segment_bytes = self._wal.segment_bytes
+        estimated_bytes = max(map(_estimate_snapshot_bytes, self._groups.values()), default=0)
+        needed_bytes = max(estimated_bytes, segment_bytes // 4)
+        available_bytes, reserve_bytes = self._snapshots.available_bytes(), self._snapshots.reserve_bytes()
+        self._is_space_low = available_bytes < needed_bytes + 2 * segment_bytes
+        if available_bytes > 4 * needed_bytes + 16 * segment_bytes:
+            wanted_bytes = 0
+        elif reserve_bytes > 2 * needed_bytes:
+            wanted_bytes = needed_bytes
+        else:
+            # Leave half of the space to the WAL. Grow by one segment at a time, because allocating blocks the loop.
+            wanted_bytes = max(reserve_bytes, min(needed_bytes, available_bytes // 2, reserve_bytes + segment_bytes))
+        # After a deletion, the one segment that was released must not be lost to a reserve that is larger than needed.
+        spare_bytes = available_bytes - segment_bytes - segment_bytes // 16
+        if self._wal.is_full and spare_bytes >= max(estimated_bytes, segment_bytes // 16):
+            wanted_bytes = min(wanted_bytes, spare_bytes)
+        if wanted_bytes != reserve_bytes and not self._pinned_write_lock.locked():
+            self._snapshots.resize_reserve(wanted_bytes)
+
+    def lacks_space(self, groups: Iterable[ReplicatedGroup]) -> bool:
+        """Return whether the disk may have no space for new snapshots of these groups."""
+        if self._has_run_out_of_space or self._wal.is_full:
+            return True
+        try:
+            return self._snapshots.available_bytes() < 2 * sum(map(_estimate_snapshot_bytes, groups))
+        except OSError:
+            return True
 
     def remove_group(self, group_id: int) -> list[asyncio.Task[None]]:
         """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""
@@ -192,7 +250,7 @@ class Snapshotter:
         """Start a snapshot of the group. Return False if one is already in progress or it would contain nothing new."""
         if self._snapshot_task is not None or group.group_id in self._reserved or not self._is_snapshot_useful(group):
             return False
-        self.last_error, self._snapshot_group = None, group.group_id
+        self.last_error, self._snapshot_group, self._started_ms = None, group.group_id, self._host.now_ms()
         self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(group), name="snapshot")
         self._snapshot_task.add_done_callback(self._on_snapshot_done)
         return True
@@ -256,12 +314,14 @@ class Snapshotter:
         self._snapshot_task = None
         if not task.cancelled() and task.exception() is not None:
             # A failed snapshot costs only WAL space and loses no data, so log the error and retry later.
-            self._retry_at_ms = self._host.now_ms() + RETRY_DELAY_MS
-            error = task.exception()
-            level = logging.WARNING if isinstance(error, DiskFullError) else logging.ERROR
-            exc_info = None if isinstance(error, OSError) else error
+            now_ms, error = self._host.now_ms(), task.exception()
+            self._retry_at_ms = now_ms + RETRY_DELAY_MS
+            self._full_disk_retry_at_ms = now_ms + FULL_DISK_RETRY_DELAY_MS + 5 * (now_ms - self._started_ms)
             self.last_error = SnapshotError(f"a snapshot could not be taken: {error}")
-            _log.log(level, "%s; retrying in 30 s", self.last_error, exc_info=exc_info)
+            if not isinstance(error, DiskFullError):
+                _log.error(
+                    "%s; retrying in 30 s", self.last_error, exc_info=None if isinstance(error, OSError) else error
+                )
 
     async def _take_snapshot(self, group: ReplicatedGroup) -> None:
         """Wait for the current entry to finish, write the store to a snapshot file, and compact the log."""
@@ -280,16 +340,16 @@ class Snapshotter:
     async def _write(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
         index = pinned.index
         start_ms = self._host.now_ms()
-        writer = self._snapshots.create(group.group_id, index, pinned.term, group.service_name)
-        group.bytes_since_snapshot -= pinned.log_bytes
         try:
-            await writer.write(msgspec.msgpack.encode(pinned.header))
-            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler)
-            pinned.close()
-            info = await writer.finish()
-        except BaseException:
-            writer.abort()
+            info = await self._write_file(group, pinned)
+        except DiskFullError as error:
+            if not self._has_run_out_of_space:
+                _log.warning("a snapshot could not be taken: %s; retrying until there is space", error)
+            self._has_run_out_of_space = True
             raise
+        self._has_run_out_of_space = False
+        self._next_space_check_ms = 0
+        group.bytes_since_snapshot -= pinned.log_bytes
         group.on_snapshot_taken(info.index, info.size_bytes)
         self._clear_corruption(info)
         self._host.step(group.group_id, Compacted(index, group.shard_count))
@@ -304,6 +364,17 @@ class Snapshotter:
         )
         return info
 
+    async def _write_file(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
+        writer = self._snapshots.create(group.group_id, pinned.index, pinned.term, group.service_name)
+        try:
+            await writer.write(msgspec.msgpack.encode(pinned.header))
+            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler)
+            pinned.close()
+            return await writer.finish()
+        except BaseException:
+            writer.abort()
+            raise
+
     def _clear_corruption(self, info: SnapshotInfo) -> None:
         """Clear the group's corruption marker if the new snapshot supersedes the corrupt one."""
         corrupt_index = self._corrupt_indexes.get(info.group)
@@ -316,7 +387,12 @@ class Snapshotter:
         except OSError as error:
             # An old file only wastes space, and the cleanup after the next snapshot tries again.
             _log.warning("cannot remove older snapshots of group %d: %s", group_id, error)
-        self._wal.release_segments()
+        self._release_segments()
+
+    def _release_segments(self) -> None:
+        # Segments are deleted after the next write, and a node that rejects writes may never make one.
+        if self._wal.release_segments():
+            self._write_wal()
 
     # --- snapshots for a backup --------------------------------------------------------------
 
@@ -493,6 +569,11 @@ class Snapshotter:
         if group_id not in self._groups and not self._wal.has_group(group_id):
             with suppress(OSError):  # The next start tries again.
                 self._snapshots.remove_all(group_id)
+
+
+def _estimate_snapshot_bytes(group: ReplicatedGroup) -> int:
+    """Return the size that the group's next snapshot would have if every write since the last one had added data."""
+    return group.snapshot_bytes + group.bytes_since_snapshot
 
 
 def find_snapshot(snapshots: SnapshotStore, group_id: int, index: int) -> SnapshotInfo:

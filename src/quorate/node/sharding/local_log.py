@@ -235,7 +235,7 @@ class HostedLocalLog:
         wal = self._storage.wal
         due_bytes = max(self._storage.snapshot_threshold_bytes, self._snapshot_bytes // 2)
         if self._bytes_since_snapshot >= due_bytes or (
-            wal.size_bytes() > 2 * due_bytes and wal.pinning_group() == self.group_id
+            (wal.size_bytes() > 2 * due_bytes or wal.is_full) and wal.pinning_group() == self.group_id
         ):
             self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(), name="local-snapshot")
             self._snapshot_task.add_done_callback(self._on_snapshot_done)

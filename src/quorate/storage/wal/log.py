@@ -91,7 +91,7 @@ class WriteAheadLog:
         self._directory = directory
         self._recovered: WalContents | None = None
         """The contents that `read` recovered. They are kept until `resume` succeeds."""
-        self._segment_bytes = max(segment_bytes, SEGMENT_HEADER_BYTES + 2 * BLOCK_HEADER_BYTES)
+        self.segment_bytes = max(segment_bytes, SEGMENT_HEADER_BYTES + 2 * BLOCK_HEADER_BYTES)
         self._active: _Segment
         self._spare: _Segment | None = None
         self._sealed_sizes: dict[int, int] = {}
@@ -292,7 +292,7 @@ class WriteAheadLog:
         file = None
         try:
             file = self._disk.open(path, create=True)
-            await file.allocate_async(self._segment_bytes)
+            await file.allocate_async(self.segment_bytes)
             await file.sync_async()
             await self._disk.sync_directory_async(self._directory)
         except OSError as error:
@@ -308,7 +308,7 @@ class WriteAheadLog:
         if self._is_allocated(sequence):
             file.close()
         else:
-            self._spare = _Segment(sequence, file, max(self._segment_bytes, file.size()))
+            self._spare = _Segment(sequence, file, max(self.segment_bytes, file.size()))
 
     def _is_allocated(self, sequence: int) -> bool:
         """Return whether the segment is already allocated, as happens when a write cannot wait for `allocate_async`."""
@@ -551,13 +551,13 @@ class WriteAheadLog:
         path = segment_path(self._directory, sequence)
         file = self._disk.open(path, create=True)
         try:
-            file.allocate(self._segment_bytes)
+            file.allocate(self.segment_bytes)
         except OSError as error:
             file.close()
             if isinstance(error, DiskFullError):
                 self._disk.remove(path)
             raise
-        return _Segment(sequence, file, max(self._segment_bytes, file.size()))
+        return _Segment(sequence, file, max(self.segment_bytes, file.size()))
 
     def _resume(self, contents: WalContents) -> None:
         """Make the files on disk durably match the recovered contents, and open them for writing. Raises `OSError`."""

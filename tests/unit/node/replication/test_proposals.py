@@ -28,6 +28,10 @@ FOLLOWER = Leadership(Role.FOLLOWER, PEER, 5)
 LEADERLESS = Leadership(Role.FOLLOWER, None, 5)
 
 
+def is_deletion(command: bytes) -> bool:
+    return command.startswith(b"delete")
+
+
 @dataclass
 class QueueHarness:
     """Connects a `ProposalQueue` to a fake frontend and a fake node that record its calls."""
@@ -47,7 +51,14 @@ class QueueHarness:
 
     def __post_init__(self) -> None:
         self.proposals = ProposalQueue(
-            1, NODE, BOOT, self, leader_wait_timeout_ms=500, max_uncommitted_bytes=1000, may_admit_large=lambda: True
+            1,
+            NODE,
+            BOOT,
+            self,
+            leader_wait_timeout_ms=500,
+            max_uncommitted_bytes=1000,
+            may_admit_large=lambda: True,
+            is_cleanup=is_deletion,
         )
         self.proposals.attach(FrontendCallbacks(self._on_rejected, self._on_lost))
 
@@ -121,6 +132,9 @@ class QueueHarness:
 
     def is_disk_full(self) -> bool:
         return self.full
+
+    def has_space_for(self, payload_bytes: int) -> bool:
+        return not self.full or payload_bytes < 500
 
     def rejects_writes(self, group_id: int) -> bool:
         return self.full or self.quorum_full
@@ -402,6 +416,19 @@ def test_leader_with_a_full_disk_rejects_local_and_forwarded_commands() -> None:
     assert harness.sent == [(PEER, ForwardRejected(9, 4, True))]
 
 
+def test_leader_with_a_full_disk_accepts_deletions_that_fit() -> None:
+    harness = QueueHarness(full=True)
+    large = b"delete" * 100
+    harness.submit(b"a", b"delete 1", large, b"b")
+    harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 4, [b"delete 2", b"x"])), LEADER)
+    harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 5, [b"delete 3"])), LEADER)
+    harness.flush(LEADER)
+    [payload] = harness.proposed
+    assert [batch.commands for batch in payload.batches] == [[b"delete 3"], [b"delete 1"]]
+    assert harness.outcomes == [("DISK_FULL", "a"), ("DISK_FULL", large.decode()), ("DISK_FULL", "b")]
+    assert harness.sent == [(PEER, ForwardRejected(9, 4, True))]
+
+
 def test_proposal_rejected_by_the_replica_is_forwarded_to_the_next_leader() -> None:
     harness = QueueHarness(reject_with=Rejection.NOT_LEADER)
     harness.submit(b"a")
@@ -460,7 +487,14 @@ def test_large_write_is_not_starved_by_other_writes(origin: int) -> None:
     """An entry of small commands also delays the next large command if it totals half a megabyte."""
     harness = QueueHarness()
     harness.proposals = ProposalQueue(
-        1, NODE, BOOT, harness, leader_wait_timeout_ms=500, max_uncommitted_bytes=64 << 20, may_admit_large=lambda: True
+        1,
+        NODE,
+        BOOT,
+        harness,
+        leader_wait_timeout_ms=500,
+        max_uncommitted_bytes=64 << 20,
+        may_admit_large=lambda: True,
+        is_cleanup=is_deletion,
     )
     harness.proposals.attach(FrontendCallbacks(harness._on_rejected, harness._on_lost))
     for iteration in range(200):

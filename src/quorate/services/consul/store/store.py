@@ -32,6 +32,11 @@ HANDLERS: Final[Handlers] = MappingProxyType(
 )
 AnyCommand: Final[Any] = reduce(operator.or_, HANDLERS)
 decode_command: Final = msgspec.msgpack.Decoder(AnyCommand).decode
+_DELETIONS: Final = (
+    *(kv.DeleteKey, kv.DeleteTree, sessions.DestroySession),
+    *(catalog.Deregister, catalog.RemoveService, catalog.RemoveCheck),
+    *(acl.DeletePolicy, acl.DeleteRole, acl.DeleteToken),
+)
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -95,6 +100,16 @@ class ConsulStore(State):
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             return Failure(500, f"invalid command: {error}")
         return HANDLERS[type(command)](self, command)
+
+    def is_cleanup(self, data: bytes) -> bool:
+        """Implement `ShrinkableStore`."""
+        try:
+            command = decode_command(data)
+        except msgspec.MsgspecError:
+            return False
+        if isinstance(command, txn.Transaction):
+            return not any(operation.verb in ("set", "cas", "lock", "unlock") for operation in command.operations)
+        return isinstance(command, _DELETIONS)
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         for data in commands:

@@ -224,6 +224,16 @@ class EtcdStore:
             results += self._put_batch(puts)
         return results
 
+    def is_cleanup(self, raw_command: bytes) -> bool:
+        """Implement `ShrinkableStore`."""
+        data = self.auth_store.unwrap_command(raw_command)[1]
+        if data[:1] != command.TXN:
+            return data[:1] in (command.DELETE_RANGE, command.COMPACT, command.REVOKE, command.EXPIRE)
+        try:
+            return not has_puts(pb.TxnRequest.FromString(data[1:]))
+        except DecodeError:
+            return False
+
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command has an unknown kind or the wrong fixed size.
 

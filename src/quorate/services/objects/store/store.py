@@ -213,6 +213,17 @@ class ObjectsStore:
         """Return the first result key whose timestamp is too far in the future to be accepted."""
         return time_prefix(self.time_ms + (STRICT_CLOCK_SKEW_MS if self.results.is_half_full() else MAX_CLOCK_SKEW_MS))
 
+    def is_cleanup(self, data: bytes) -> bool:
+        """Implement `ShrinkableStore`."""
+        try:
+            command = self._decode(data)
+        except msgspec.MsgspecError:
+            return False
+        if not isinstance(command, Commit):
+            return isinstance(command, Sweep | CancelTask)
+        only_deletes = bool(command.writes) and all(state is None for _, state in command.writes)
+        return only_deletes and not command.tasks and command.attempt is None
+
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command does not decode."""
         try:

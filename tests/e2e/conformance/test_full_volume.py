@@ -1,0 +1,72 @@
+"""Checks that every service can be backed up while its volume is full, and recovers when its clients delete data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from quorate.services.registry import SERVICES
+from quorate.storage.backup import open_snapshots
+from tests.support.conformance.driver import Client, Refused, StartDriver
+from tests.support.e2e.cluster import eventually
+from tests.support.e2e.small_disks import SmallDisk, mounted_disk
+
+pytestmark = pytest.mark.processes
+
+STORAGE = {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 64 << 20}
+VALUE = b"x" * 50_000
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[SmallDisk]:
+    with mounted_disk(tmp_path / "volume", 12 << 20) as mounted:
+        yield mounted
+
+
+def can_write(client: Client, key: str) -> bool:
+    with suppress(Refused):
+        client.write(key, VALUE)
+        return True
+    return False
+
+
+@pytest.mark.parametrize("is_filled_by_another_program", [False, True])
+def test_full_volume_allows_a_backup_and_recovers_after_deletions(
+    disk: SmallDisk, start_driver: StartDriver, tmp_path: Path, is_filled_by_another_program: bool
+) -> None:
+    driver = start_driver({"data": str(disk.directory / "data"), "storage": STORAGE})
+    client, keys = driver.connect(driver.root), list[str]()
+    eventually((disk.directory / "data/snapshots/reserve").exists, "the node has reserved space for a snapshot")
+    if is_filled_by_another_program:
+        disk.fill()
+
+    def is_full_for_good() -> bool:
+        log_start = len(driver.node.log_text())
+        while can_write(client, key := f"key-{len(keys)}"):
+            keys.append(key)
+        # A volume can also be full only until the next snapshot has truncated the WAL.
+        log = driver.node.log_text()
+        return log.rfind("could not be taken") > log.rfind("took a snapshot") and len(log) == log_start
+
+    eventually(is_full_for_good, "writes are rejected and no snapshot fits")
+    assert driver.node.require_status().disk_full
+
+    saved = driver.cluster.command("snapshot", "save", str(tmp_path / "backup.quorate"))
+    assert saved.returncode == 0, saved.stderr
+    with open_snapshots(tmp_path / "backup.quorate") as (info, read_slices):
+        [group] = [group for group in info.groups if group.service == driver.service]
+        _, *chunks = read_slices(group.group)
+    loader = SERVICES[driver.service].create_store().restore()
+    for chunk in chunks:
+        loader.feed(chunk)
+    loader.finish()
+    assert b"".join(chunks).count(VALUE) == len(keys)
+
+    client = driver.connect(driver.root)  # An operator connects only after the alert.
+    for key in keys:
+        client.delete(key)
+    driver.free_deleted_entries()
+    eventually(lambda: can_write(client, "after"), "writes are accepted again")
