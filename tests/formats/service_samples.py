@@ -30,6 +30,7 @@ from quorate.net.wire.zookeeper.protocol import (
     Op,
     SetACL,
     SetData,
+    SetDataIfZxid,
     pack_multi,
 )
 from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
@@ -141,8 +142,8 @@ def zookeeper_commands(version: int) -> list[bytes]:
         write_as(ann, SetData(b"/private", b"12")),
     ]
     samples.append(zookeeper.create_session(0x4000, 4000, password, 1))
-    edit = zookeeper.pack_edit(b"/private", b"13", mzxid=20)
-    samples += [zookeeper.write(0x4000, len(samples), zookeeper.EDIT_ZNODE, edit, ann)] * 2
+    edit = SetDataIfZxid(b"/private", b"13", mzxid=20).encode()
+    samples += [zookeeper.write(0x4000, len(samples), Op.SET_DATA_IF_ZXID, edit, ann)] * 2
     return samples
 
 

@@ -37,6 +37,7 @@ systemctl() {
     if [[ $1 != stop ]]; then
         quorate node --config "$(config_directory "$id")/node.toml" --node "$id" --data "$data" \
             --listen-admin "$host:4181" --listen-etcd "$host:2379" --listen-zookeeper "$host:2181" \
+            --listen-consul "$host:8500" --listen-dns "127.0.0.$((id + 1)):8600" \
             2>>"node-$id.log" &
         node_pids[id]=$!
     fi

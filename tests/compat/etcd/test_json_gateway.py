@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import httpx
 import pytest
 
 from quorate.common.security.ca import CertificateAuthority
@@ -284,6 +285,10 @@ def test_health_probes_report_failing_checks() -> None:
         assert fetch(server, "/health?exclude=NOSPACE")[1] == '{"health":"false","reason":"RAFT NO LEADER"}\n'
         assert fetch(server, "/health?exclude=NOSPACE&serializable=true")[0] == 200
         assert fetch(server, "/livez") == (200, "ok\n")
+
+
+def test_probe_ignores_an_invalid_grpc_timeout(frontends: ClusterHarness) -> None:
+    assert httpx.get(f"http://{endpoint_of(frontends)}/health", headers={"grpc-timeout": "x"}).status_code == 200
 
 
 def test_metrics_use_etcd_names(frontends: ClusterHarness) -> None:

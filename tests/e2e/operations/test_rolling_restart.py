@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import signal
 import threading
+from functools import partial
 from typing import Any
 
+import httpx
 import pytest
 from kazoo.exceptions import KazooException
 
@@ -79,7 +81,31 @@ def test_follower_clients_stay_connected_when_leader_stops(cluster: Cluster) -> 
     assert failures == [] and states == []
 
 
-def test_leader_transfer_command_moves_leadership(cluster: Cluster) -> None:
+@pytest.fixture
+def stable_cluster(make_cluster: MakeCluster) -> Cluster:
+    """A cluster whose leader does not change merely because the machine is busy."""
+    return make_cluster(settings={"timing": {"election_timeout_ms": 2_000}}).start()
+
+
+def test_forwarded_transfer_moves_groups_with_different_leaders(stable_cluster: Cluster) -> None:
+    def transfer(service: str | None, target: int, **options: bool) -> bool:
+        body = {"service": service, "node": target, "forward": True, **options}
+        url = f"http://{stable_cluster.node(2).config.listen.admin}/transfer"
+        return bool(httpx.post(url, json=body, timeout=30).json()["done"])
+
+    def leaders() -> dict[str, int]:
+        return {group["service"]: group["leader"] for group in stable_cluster.node(2).require_status().raw["groups"]}
+
+    for service, target in (("zookeeper", 0), ("cluster", 1)):
+        eventually(partial(transfer, service, target), f"node {target} leads {service}")
+    assert not transfer(None, 2, dry_run=True)
+    assert leaders() == {"zookeeper": 0, "cluster": 1}
+    eventually(partial(transfer, None, 2), "the transfer is accepted")
+    assert leaders() == {"zookeeper": 2, "cluster": 2}
+
+
+def test_leader_transfer_command_moves_leadership(stable_cluster: Cluster) -> None:
+    cluster = stable_cluster
     leader = cluster.leader()
     [target, other] = cluster.followers()
     client = cluster.client([other])

@@ -26,6 +26,13 @@ def test_values_are_bytes_text_or_json(client: quorate.Client) -> None:
     assert (entry := client.get("value")) and entry.json() == {"n": [1, 2.5, None]}
     with pytest.raises(TypeError):
         client.put("value", object())
+    for write in (
+        lambda: client.put("value", {"rate": float("nan")}),
+        lambda: client.config("shop").update(rate=float("nan")),
+        lambda: client.queue("jobs").put([float("inf")]),
+    ):
+        with pytest.raises(ValueError, match="not JSON compliant"):
+            write()
     with pytest.raises(ValueError, match="a key must not be empty"):
         client.put("", 1)
 

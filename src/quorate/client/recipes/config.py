@@ -268,13 +268,14 @@ class AsyncConfig(_SettingsMapping):
 
         Raises:
             TypeError: A value is not JSON-serializable.
+            ValueError: A value contains NaN or an infinity, which JSON cannot represent.
             Refused: The settings were not changed.
             OutcomeUnknown: No response arrived in time, so the settings may have been changed.
         """
         if self._settings is None:
             await self.open()
         encoded = {
-            name: json.dumps(value, ensure_ascii=False, default=to_json_value)
+            name: json.dumps(value, ensure_ascii=False, allow_nan=False, default=to_json_value)
             for name, value in {**changes, **more}.items()
         }
         changes = {name: json.loads(text) for name, text in encoded.items()}  # as every client will see them

@@ -29,12 +29,17 @@ def decode_key(key: bytes) -> str:
 
 
 def encode_value(value: Value) -> bytes:
-    """Encode a value for storage. Raises `TypeError` if it is not bytes, text or JSON-serializable."""
+    """Encode a value for storage.
+
+    Raises:
+        TypeError: The value is not bytes, text or JSON-serializable.
+        ValueError: It contains NaN or an infinity, which JSON cannot represent.
+    """
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=to_json_value).encode()
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=to_json_value).encode()
 
 
 def to_json_value(value: object) -> Any:

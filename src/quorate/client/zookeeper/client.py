@@ -51,6 +51,7 @@ from quorate.net.wire.zookeeper.protocol import (
     PathAndWatch,
     SetACL,
     SetData,
+    SetDataIfZxid,
     Stat,
     WatcherEvent,
     pack_multi,
@@ -355,6 +356,16 @@ class ZooKeeperClient:
         """
         body = await self._call(Op.SET_DATA, SetData(path.encode(), data, version).encode(), f"set {path}")
         return Stat.decode(JuteReader(body))
+
+    async def set_if_zxid(self, path: str, data: bytes, mzxid: int) -> Stat:
+        """Replace a znode's data if it was last modified at `mzxid`, and return its new stat.
+
+        Raises:
+            BadVersion: The znode has changed or does not exist.
+            Unimplemented: The server is Apache ZooKeeper, which lacks this operation.
+        """
+        record = SetDataIfZxid(path.encode(), data, mzxid).encode()
+        return Stat.decode(JuteReader(await self._call(Op.SET_DATA_IF_ZXID, record, f"set {path}")))
 
     async def exists(self, path: str, watch: Watcher | None = None) -> Stat | None:
         """Return a znode's stat, or `None` if it does not exist.

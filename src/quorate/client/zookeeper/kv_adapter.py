@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.client.zookeeper.errors import BadVersion, NodeExists, NoNode, translate_errors
+from quorate.client.zookeeper.errors import BadVersion, NodeExists, NoNode, Unimplemented, translate_errors
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
 from quorate.errors import Refused
@@ -174,16 +174,25 @@ class ZooKeeperKVClient:
                 await ensure_path(self._client, path.rpartition("/")[0])
 
     async def replace(self, entry: Entry, value: Value) -> int:
-        """Write a znode if it is unchanged since `entry` was read, and return the zxid. Raises `Conflict` otherwise."""
+        """Write a znode if it is unchanged since `entry` was read, and return the zxid.
+
+        Raises:
+            Conflict: The znode has changed.
+            Refused: The server is Apache ZooKeeper. It compares only versions, which restart when a znode is recreated.
+        """
         path = self._path(entry.key)
         with translate_errors(path):
             await self._client.start()
-            # The server compares only versions, which restart when a znode is deleted and recreated, so check the zxid
-            # too.
+            # A read rejects most stale entries without a log entry. Only the conditional write makes this safe.
             stat = await self._client.exists(path)
-            if stat is None or stat.mzxid != entry.revision:
+            if stat is not None and stat.mzxid > entry.revision:
                 raise BadVersion(path)
-            return (await self._client.set(path, encode_value(value), entry.version - 1)).mzxid
+            try:
+                return (await self._client.set_if_zxid(path, encode_value(value), entry.revision)).mzxid
+            except Unimplemented:
+                raise Refused(
+                    f"{path} was not written: only a Quorate server can make a write conditional on a znode's zxid"
+                ) from None
 
     async def delete(self, key: str) -> bool:
         """Delete a znode and return whether it existed. Raises `Conflict` if it has children."""

@@ -77,7 +77,7 @@ class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
     node: int | None = None
     dry_run: bool = False
     forward: bool = False
-    """If another node is the leader, forward the request to it. The outcome then appears only in the status."""
+    """If another node is the leader, forward the request to it, and wait for the outcome."""
 
 
 class MembershipUnavailableError(Exception):
@@ -254,15 +254,11 @@ class AdminOperations:
             groups = [group for group in groups if group.has_replica_on(request.node)]
             if not groups:
                 return _rejection_response(f"node {request.node} holds no replica of {request.service}")
+            if request.forward and not all(group.is_ready_leader() for group in groups):
+                return await self._forward_transfer(groups, request.node, request.dry_run)
         led_groups = [group for group in groups if group.is_ready_leader()]
         if not led_groups:
             leader = groups[0].leadership.leader
-            if request.forward and leader is not None and request.node is not None:
-                followed = [group for group in groups if group.leadership.leader == leader]
-                sent = all(node.request_leader_transfer(group, leader, request.node) for group in followed)
-                return json_response(
-                    ChangeResponse(done=sent, problem=None if sent else f"node {leader} is not connected")
-                )
             admin = node.admin_address(leader) if leader is not None else ""
             return json_response(
                 ChangeResponse(problem="this node is not the leader", leader=leader, leader_admin=admin),
@@ -289,6 +285,36 @@ class AdminOperations:
         done = problem is None and not request.dry_run
         return _change_response(verdict, done, node.members.version, lines, problem, HTTPStatus.OK)
 
+    async def _forward_transfer(self, groups: list[ReplicatedGroup], target: int, is_dry_run: bool) -> Response:
+        """Ask each group's leader to hand over to `target`, and wait until it leads all of them."""
+        node, loop = self._node, asyncio.get_running_loop()
+        verdict = assess_change(
+            node.members, Transfer(target), node.peer_status.connected_nodes(), node.peer_status.lags()
+        )
+        problem, deadline_s = verdict.problem, loop.time() + CHANGE_WAIT_TIMEOUT_S
+        asked_terms: dict[int, int] = {}
+        while problem is None and not is_dry_run:
+            waiting = [group for group in groups if group.leadership.leader != target]
+            if not waiting:
+                break
+            if loop.time() >= deadline_s:
+                names = ", ".join(group.name for group in waiting)
+                problem = f"node {target} has not become the leader of {names}; see the log of the current leader"
+                break
+            for group in waiting:
+                leader, term = group.leadership.leader, group.leadership.term
+                if leader is None or asked_terms.get(group.group_id) == term:
+                    continue
+                asked_terms[group.group_id] = term
+                if leader == node.config.node:
+                    reason = "a transfer was requested"
+                    problem = problem or await node.leader_transfer.transfer(group, "request", reason, target)
+                elif not node.request_leader_transfer(group, leader, target):
+                    problem = f"node {leader} is not connected"
+            await asyncio.sleep(0.02)
+        done = problem is None and not is_dry_run
+        return _change_response(verdict, done, node.members.version, [*verdict.lines], problem, HTTPStatus.OK)
+
     # --- outbound requests -------------------------------------------------------------------
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
@@ -310,22 +336,39 @@ class AdminOperations:
         if not self._node.groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
-            if not self._needs_cut():
-                snapshots = await self._snapshot_local_groups(None)
-                # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
-                await _catch_up(self._node.groups()[-1])
-                if not self._needs_cut():
-                    export = await self._prepare_export()
-                    return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None, export))
-            cut = await self._node.backup_coordinator.take_cut()
-            try:
-                snapshots = await self._snapshot_local_groups(cut)
-                export = await self._prepare_export()
-            except BaseException:
-                cut.close()
-                raise
+            if not self._lacks_space():
+                try:
+                    return await self._prepare_backup(uses_local_disk=True)
+                except SnapshotError:
+                    if not self._lacks_space():
+                        raise
+            return await self._prepare_backup(uses_local_disk=False)
         except SnapshotError as error:
             return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
+
+    def _unsharded_groups(self) -> list[ReplicatedGroup]:
+        return [group for group in self._node.groups() if group.replica_set is None]
+
+    def _lacks_space(self) -> bool:
+        return self._node.snapshotter.lacks_space(self._unsharded_groups())
+
+    async def _prepare_backup(self, *, uses_local_disk: bool) -> StreamingResponse:
+        """Take the snapshots, and return a response that streams them. Raises `SnapshotError`."""
+        if uses_local_disk and not self._needs_cut():
+            snapshots = await self._snapshot_local_groups(None)
+            # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
+            await _catch_up(self._node.groups()[-1])
+            if not self._needs_cut():
+                export = await self._prepare_export()
+                return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None, export))
+        from_leaders = [] if uses_local_disk else [group.group_id for group in self._unsharded_groups()]
+        cut = await self._node.backup_coordinator.take_cut(from_leaders)
+        try:
+            snapshots = await self._snapshot_local_groups(cut)
+            export = await self._prepare_export()
+        except BaseException:
+            cut.close()
+            raise
         frames = self._stream_backup(snapshots, cut, export)
         return StreamingResponse("application/octet-stream", frames, on_close=cut.close)
 
@@ -372,8 +415,14 @@ class AdminOperations:
         # A group that is missing here would be restored as empty.
         if missing := wanted - {group.group_id for group in groups}:
             raise SnapshotError(f"this node does not run group {min(missing)} yet; try again")
-        async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
-            return [await self._fresh_snapshot(group) for group in groups]
+        try:
+            async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
+                return [await self._fresh_snapshot(group) for group in groups]
+        except TimeoutError:
+            raise SnapshotError(
+                f"the snapshots were not complete after {SNAPSHOT_TIMEOUT_S:g} s; check this node's disk with "
+                "`quorate doctor`, or back up through another node"
+            ) from None
 
     async def _fresh_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo:
         """Return a snapshot that includes everything the group has applied so far. Raises `SnapshotError`."""

@@ -126,6 +126,8 @@ class Identity:
         self._disk = disk
         self._record = record
         self._async_save_lock = asyncio.Lock()
+        self._is_rename_durable = True
+        """False from the rename of a new file until its directory has been synced."""
         """Serializes background writes, because they share one temporary file."""
 
     @classmethod
@@ -320,8 +322,14 @@ class Identity:
                 # Start again if another change was saved during the sync, because this record would undo it.
                 if self._record is previous:
                     self._disk.rename(partial_path, IDENTITY_FILE_NAME)
-                    self._record = record
-                    await self._disk.sync_directory_async("")
+                    self._record, self._is_rename_durable = record, False
+                    await self._sync_rename()
+            await self._sync_rename()  # An earlier call may have failed after its rename.
+
+    async def _sync_rename(self) -> None:
+        if not self._is_rename_durable:
+            await self._disk.sync_directory_async("")
+            self._is_rename_durable = True
 
     def _with_members(self, addresses: Mapping[NodeId, str], voters: Iterable[NodeId]) -> _IdentityRecord:
         return msgspec.structs.replace(self._copy_with(addresses=addresses), voters=sorted(voters))
@@ -349,6 +357,9 @@ class Identity:
         if record != self._record:
             _save(self._disk, record, IDENTITY_FILE_NAME)
             self._record = record
+        elif not self._is_rename_durable:
+            self._disk.sync_directory("")
+        self._is_rename_durable = True
 
 
 def read_identity(disk: Disk, path: str) -> Identity:

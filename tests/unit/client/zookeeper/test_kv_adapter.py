@@ -9,7 +9,9 @@ import pytest
 
 from quorate import Conflict, LockLost, NotAcquired, Server
 from quorate.client.shared.values import Change
+from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient, parse_address
+from quorate.net.wire.zookeeper.protocol import Stat
 
 
 @pytest.mark.parametrize(
@@ -79,6 +81,32 @@ def test_a_lock_is_lost_with_its_session(quorate_server: Server) -> None:
             assert await second_client.lock("/lock").acquire() > token
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+def test_replace_keeps_a_znode_that_is_recreated_just_before_the_write(
+    quorate_server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with ZooKeeperKVClient(f"zookeeper://{quorate_server.zookeeper}", "me") as client:
+            await client.put("/recreated", "first")
+            entry = await client.get("/recreated")
+            assert entry is not None
+            exists = ZooKeeperClient.exists
+
+            async def exists_then_recreate(self: ZooKeeperClient, path: str) -> Stat | None:
+                stat = await exists(self, path)
+                await client.delete("/recreated")
+                await client.put("/recreated", "newer")
+                return stat
+
+            with monkeypatch.context() as patch, pytest.raises(Conflict):
+                patch.setattr(ZooKeeperClient, "exists", exists_then_recreate)
+                await client.replace(entry, "stale")
+            entry = await client.get("/recreated")
+            assert entry is not None and entry.text == "newer"
+            assert await client.replace(entry, "newest") > entry.revision
+
+    asyncio.run(scenario())
 
 
 def test_stale_replace_and_non_empty_delete_raise_conflict(quorate_server: Server) -> None:

@@ -209,6 +209,19 @@ class Stock(quorate.Object):
         self.items += count
 
 
+def test_pages_of_a_search_contain_every_matching_znode(server: quorate.Server) -> None:
+    paths = [f"{parent}/hit{number:03}" for parent in ("a", "a-b", "b") for number in range(PAGE_SIZE + 5)]
+    zookeeper = KazooClient(server.zookeeper)
+    zookeeper.start()
+    try:
+        for result in [zookeeper.create_async(path) for path in ("/a", "/a-b", "/b", *paths)]:
+            result.get()
+    finally:
+        zookeeper.stop()
+        zookeeper.close()
+    assert [name for name, _ in Browsers(server).names("zookeeper", b"", b"hit")] == sorted(paths)
+
+
 def test_objects_are_listed_under_their_class() -> None:
     with quorate.Server(objects=[Stock]) as server:
         browsers = Browsers(server)

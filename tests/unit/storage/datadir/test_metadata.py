@@ -129,6 +129,31 @@ def test_saving_members_in_the_background_keeps_a_concurrent_change(join_after_s
         assert (loaded.addresses, loaded.cluster_id) == ({1: "a:4181"}, CLUSTER_ID)
 
 
+@pytest.mark.parametrize("retries_in_background", [True, False])
+def test_retry_after_a_failed_directory_sync_is_durable(
+    retries_in_background: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SimulatedDisk()
+    identity = Identity.open(disk, "paris", 3, INCARNATION, "raft")
+
+    async def fail_to_sync(self: SimulatedDisk, path: str) -> None:
+        raise OSError("I/O error")
+
+    async def save_twice() -> None:
+        with monkeypatch.context() as patch, pytest.raises(OSError, match="I/O error"):
+            patch.setattr(SimulatedDisk, "sync_directory_async", fail_to_sync)
+            await identity.save_members_async({1: "a:4181"}, [1])
+        if retries_in_background:
+            await identity.save_members_async({1: "a:4181"}, [1])
+        else:
+            identity.save_members({1: "a:4181"}, [1])
+
+    simulation = Simulation(0)
+    simulation.run(simulation.boot("10.0.0.1", "node"), save_twice())
+    for seed in range(10):
+        assert load_identity(after_power_loss(disk, Random(seed))).addresses == {1: "a:4181"}
+
+
 def test_saving_members_in_the_background_survives_a_concurrent_change_that_fails() -> None:
     disk = SimulatedDisk()
     identity = Identity.open(disk, "paris", 3, INCARNATION, "raft")

@@ -17,7 +17,6 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     PutRequest,
     RangeRequest,
     RangeResponse,
-    RequestOp,
     TxnRequest,
     TxnResponse,
 )
@@ -28,9 +27,9 @@ def to_kv_operations(history: History) -> list[Operation]:
 
     These are single-key writes and linearizable reads of the current value.
 
-    Keys are checked independently, so each put in a transaction's success branch becomes an operation with its own
-    process. If the transaction compares that key (with a value, or for absence), the put becomes a compare-and-set.
-    Otherwise it becomes a plain put, which is omitted if the transaction failed. Reads without a response are omitted.
+    Keys are checked independently, so each put or delete in a transaction becomes an operation with its own process.
+    If it is in the success branch and the transaction compares its key (with a value, or for absence), it becomes a
+    compare-and-set. Otherwise it is omitted if the other branch ran. Reads without a response are omitted.
     """
     operations: list[Operation] = []
     for line, call in enumerate(history.calls, 1):
@@ -51,26 +50,32 @@ def _call_operations(call: Call, line: int) -> Iterator[Operation]:
         deleted = isinstance(response, DeleteRangeResponse) and response.deleted > 0
         yield _make_operation(call, line, "delete", request.key, None, deleted)
     elif isinstance(request, TxnRequest):
-        succeeded = response.succeeded if isinstance(response, TxnResponse) else None
-        compares_by_key = {compare.key: compare for compare in request.compare}
-        for op_index, op in enumerate(request.success):
-            yield from _txn_operations(call, op, compares_by_key, succeeded, (line, op_index))
+        yield from _txn_operations(call, line, request, response if isinstance(response, TxnResponse) else None)
 
 
-def _txn_operations(
-    call: Call, op: RequestOp, compares_by_key: dict[bytes, Compare], succeeded: bool | None, location: tuple[int, int]
-) -> Iterator[Operation]:
-    """Yield the operation for one put in a transaction. `succeeded` is `None` if the outcome is unknown."""
-    line, op_index = location
-    if not op.HasField("request_put"):
-        return
-    key, value = op.request_put.key, op.request_put.value.decode()
-    compare = compares_by_key.get(key)
-    if compare is not None:
-        old = compare.value.decode() if compare.target == Compare.VALUE else None
-        yield _make_operation(call, line, "cas", key, [old, value], bool(succeeded), op_index)
-    elif succeeded is not False:
-        yield _make_operation(call, line, "put", key, value, None, op_index)
+def _txn_operations(call: Call, line: int, request: TxnRequest, response: TxnResponse | None) -> Iterator[Operation]:
+    """Yield an operation for each put and delete in a transaction. `response` is `None` if the outcome is unknown."""
+    compares_by_key = {compare.key: compare for compare in request.compare}
+    branches = [(True, *each) for each in enumerate(request.success)]
+    branches += [(False, *each) for each in enumerate(request.failure)]
+    for op_index, (is_success_branch, position, op) in enumerate(branches):
+        assert not op.HasField("request_txn"), "a nested transaction cannot be converted, so it must have no process"
+        if op.HasField("request_put"):
+            key, value = op.request_put.key, op.request_put.value.decode()
+        elif op.HasField("request_delete_range"):
+            key, value = op.request_delete_range.key, None
+        else:
+            continue
+        if is_success_branch and (compare := compares_by_key.get(key)) is not None:
+            old = compare.value.decode() if compare.target == Compare.VALUE else None
+            yield _make_operation(call, line, "cas", key, [old, value], bool(response and response.succeeded), op_index)
+        elif response is not None and response.succeeded != is_success_branch:
+            continue
+        elif value is not None:
+            yield _make_operation(call, line, "put", key, value, None, op_index)
+        else:
+            deleted = response is not None and response.responses[position].response_delete_range.deleted > 0
+            yield _make_operation(call, line, "delete", key, None, deleted, op_index)
 
 
 def _make_operation(

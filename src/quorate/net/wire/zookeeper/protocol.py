@@ -58,6 +58,8 @@ class Op(IntEnum):
     SET_WATCHES2 = 105
     ADD_WATCH = 106
     WHO_AM_I = 107
+    SET_DATA_IF_ZXID = -106
+    """An extension of Quorate. ZooKeeper responds with UNIMPLEMENTED, and closes the connection."""
 
 
 class EventType(IntEnum):
@@ -298,6 +300,20 @@ class SetData(msgspec.Struct, frozen=True):
 
     def encode(self) -> bytes:
         return pack_buffer(self.path) + pack_buffer(self.data) + _INT.pack(self.version)
+
+
+class SetDataIfZxid(msgspec.Struct, frozen=True):
+    """A request to replace a znode's data, which fails with BAD_VERSION unless it was last modified at `mzxid`.
+
+    The version that setData compares starts again when a znode is deleted and recreated, but a zxid never repeats.
+    """
+
+    path: bytes
+    data: bytes
+    mzxid: int
+
+    def encode(self) -> bytes:
+        return pack_buffer(self.path) + pack_buffer(self.data) + self.mzxid.to_bytes(8, "big")
 
 
 class Check(msgspec.Struct, frozen=True):

@@ -100,7 +100,7 @@ class HttpEndpoints:
     async def _check_linearizable_read(self, request: Request) -> str:
         if self._is_disk_hung():
             return "the disk is hung"  # The only voter of a cluster could still confirm a read.
-        call = HttpCall(request)
+        call = HttpCall(msgspec.structs.replace(request, headers={}))  # A probe has no gRPC timeout or metadata.
         try:
             self._probe_read(call)
             await call.next_response()

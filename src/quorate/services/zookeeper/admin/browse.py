@@ -110,13 +110,10 @@ class ZnodeBrowser:
         return smallest
 
     async def _search(self, parent: bytes, start: bytes, search: bytes) -> list[bytes]:
-        """Return the sorted relative paths below `parent` that contain `search`.
-
-        The search stops once it has found more than a page.
-        """
+        """Return the first `PAGE_SIZE + 1` relative paths from `start` on that contain `search`, in sorted order."""
         matches: list[bytes] = []
         stack, scanned = [b""], 0
-        while stack and len(matches) <= PAGE_SIZE:
+        while stack:
             relative_path = stack.pop()
             znode = self._store.tree.get(parent + relative_path)
             for name, child in [] if znode is None else [*znode.children.items()]:
@@ -127,8 +124,10 @@ class ZnodeBrowser:
                 if child.children:
                     stack.append(path)
                 if scanned % STEP_ITEMS == 0:
+                    # Children are not sorted, so any znode that is still to come may belong on this page.
+                    matches = nsmallest(PAGE_SIZE + 1, matches)
                     await self._scheduler.turn(Priority.BACKGROUND, self._store)
-        return sorted(matches)
+        return nsmallest(PAGE_SIZE + 1, matches)
 
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
         znode = self._store.tree.get(path)

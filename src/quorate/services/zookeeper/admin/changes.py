@@ -18,11 +18,11 @@ from quorate.net.wire.zookeeper.protocol import (
     Create,
     Delete,
     Op,
+    SetDataIfZxid,
     read_acl,
 )
 from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
 from quorate.services.zookeeper.server.connection import Connection
-from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.znode import is_valid_path
 
@@ -107,7 +107,9 @@ async def create(
 async def update(create_connection: Callable[[], Connection], path: bytes, value: bytes, mzxid: int) -> str | None:
     """Replace the data of a znode that was last changed at `mzxid`. Return `None` on success, otherwise the reason."""
     reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED}
-    return await _execute(create_connection, lambda: (EDIT_ZNODE, pack_edit(path, value, mzxid)), reasons)
+    return await _execute(
+        create_connection, lambda: (Op.SET_DATA_IF_ZXID, SetDataIfZxid(path, value, mzxid).encode()), reasons
+    )
 
 
 async def _execute(

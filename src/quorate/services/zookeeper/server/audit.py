@@ -39,6 +39,7 @@ WRITE_OP_NAMES: Final[Mapping[int, str]] = MappingProxyType(
         Op.CREATE_TTL: "createTTL",
         Op.DELETE: "delete",
         Op.SET_DATA: "setData",
+        Op.SET_DATA_IF_ZXID: "setDataIfZxid",
         Op.SET_ACL: "setACL",
         Op.MULTI: "multi",
     }

@@ -46,7 +46,7 @@ from quorate.services.zookeeper.server.request_buffer import (
 )
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.stats import count_error
-from quorate.services.zookeeper.store.commands import EDIT_ZNODE, write_prefix
+from quorate.services.zookeeper.store.commands import write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
@@ -446,7 +446,7 @@ class Connection(asyncio.Protocol):
                     append_output(znode.stat)
                     produced_bytes += reply_bytes
                     hits += 1
-            elif (op in WRITE_OPS or (op == EDIT_ZNODE and self.is_console)) and not self.local_session:
+            elif op in WRITE_OPS and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
@@ -477,10 +477,20 @@ class Connection(asyncio.Protocol):
             if produced_bytes > REPLY_BUDGET_BYTES:
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 break
-        self.replies.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
-        self._count_requests(count, hits, misses)
-        self.scheduler.schedule(self)
+        self._end_pass(count, hits, misses, produced_bytes)
         return offset
+
+    def _end_pass(self, count: int, hits: int, misses: int, produced_bytes: int) -> None:
+        """Count the parsed requests and schedule a flush. Inline reads cost too little to be recorded one at a time."""
+        self.replies.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
+        self.scheduler.schedule(self)
+        self.request_count += count
+        context = self.context
+        context.counters.requests += count
+        if hits or misses:
+            context.operations[4].record(self.received_s, hits + misses)  # 4 is getData.
+            if misses:
+                context.operations[4].count_error("NO_NODE", False, misses)
 
     def _ping(self) -> None:
         if self.local_session:
@@ -696,16 +706,6 @@ class Connection(asyncio.Protocol):
             self.host.connection_closing(self)
 
     # --- metrics ---------------------------------------------------------------------------------------
-
-    def _count_requests(self, count: int, hits: int, misses: int) -> None:
-        """Count the requests of one pass. Its inline reads cost too little to be recorded one at a time."""
-        self.request_count += count
-        context = self.context
-        context.counters.requests += count
-        if hits or misses:
-            context.operations[4].record(self.received_s, hits + misses)  # 4 is getData.
-            if misses:
-                context.operations[4].count_error("NO_NODE", False, misses)
 
     def _record(self, op: int, code: int) -> None:
         """Record a request that was answered as soon as it was parsed."""

@@ -13,10 +13,11 @@ Random values, such as session ids and passwords, are generated before the comma
 from __future__ import annotations
 
 from struct import Struct
+from struct import error as struct_error
 from typing import Final
 
 from quorate.net.wire.zookeeper.jute import pack_buffer
-from quorate.net.wire.zookeeper.protocol import Op
+from quorate.net.wire.zookeeper.protocol import MULTI_HEADER, Op
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 
 COMMAND_HEADER: Final = Struct(">qqi")
@@ -28,8 +29,6 @@ EXPIRE: Final = -101
 """Ends a session that has timed out on the leader. This is not a ZooKeeper operation."""
 DELETE_TTL_NODE: Final = -105
 """Deletes a TTL node that has expired on the leader. This is not a ZooKeeper operation."""
-EDIT_ZNODE: Final = -106
-"""Replaces a znode's data for the console if it has a given mzxid. This is not a ZooKeeper operation."""
 WITH_IDENTITIES: Final = -110
 """Marks a header that is followed by a buffer with `Identities.encoded`, and then by the real operation."""
 PUBLISH_CONFIG: Final = -116
@@ -125,14 +124,6 @@ def publish_config(expected_mzxid: int, data: bytes) -> bytes:
     return COMMAND_HEADER.pack(0, 0, PUBLISH_CONFIG) + expected_mzxid.to_bytes(8, "big") + pack_buffer(data)
 
 
-def pack_edit(path: bytes, data: bytes, mzxid: int) -> bytes:
-    """Encode the record of an `EDIT_ZNODE` write, which fails with BAD_VERSION unless the znode has `mzxid`.
-
-    The version that setData compares starts again when a znode is deleted and recreated, but a zxid never repeats.
-    """
-    return pack_buffer(path) + pack_buffer(data) + mzxid.to_bytes(8, "big")
-
-
 def pack_session_reply(timeout_ms: int, epoch: int) -> bytes:
     """Encode the result body of `create_session` or `attach`."""
     return _SESSION_REPLY.pack(timeout_ms, epoch)
@@ -153,3 +144,25 @@ def read_session_event(payload: bytes) -> int:
     """Return the session id in the payload of a session event."""
     session_id: int = _SESSION_ID.unpack(payload)[0]
     return session_id
+
+
+def may_grow_tree(command: bytes) -> bool:
+    """Return whether a client's write could make the tree larger. Deleting znodes or closing a session cannot."""
+    op, body_offset = read_operation(command)
+    if op == Op.MULTI:
+        return not _only_deletes(command, body_offset)
+    return op not in (Op.DELETE, Op.CLOSE_SESSION)
+
+
+def _only_deletes(multi: bytes, offset: int) -> bool:
+    """Return whether a multi contains only deletes and checks, each of which consists of a path and a version."""
+    allowed_ops = (int(Op.DELETE), int(Op.CHECK))
+    try:
+        while True:
+            op, is_end, _ = MULTI_HEADER.unpack_from(multi, offset)
+            if is_end or op not in allowed_ops:
+                return bool(is_end)
+            offset += MULTI_HEADER.size
+            offset += 4 + int.from_bytes(multi[offset : offset + 4], "big") + 4
+    except struct_error:
+        return False

@@ -36,13 +36,13 @@ from quorate.services.zookeeper.store.commands import (
     ATTACH,
     COMMAND_HEADER,
     DELETE_TTL_NODE,
-    EDIT_ZNODE,
     EXPIRE,
     PUBLISH_CONFIG,
     SESSION_ENDED,
     SESSION_OPENED,
     WITH_IDENTITIES,
     expire_session,
+    may_grow_tree,
     pack_session_reply,
     read_operation,
     session_event,
@@ -120,7 +120,7 @@ class ZooKeeperStore:
             Op.DELETE: self._delete,
             Op.SET_DATA: self._frequent.set_data,
             Op.SET_ACL: self._set_acl,
-            EDIT_ZNODE: self._edit,
+            Op.SET_DATA_IF_ZXID: self._set_data_if_zxid,
         }
         """Handlers of operations that require an existing session with the epoch in the command header."""
         self._incremental_handlers: Final[dict[int, IncrementalHandler]] = {
@@ -225,6 +225,14 @@ class ZooKeeperStore:
         self._caller_cache_bytes += 500 + 4 * body_offset
         return caller
 
+    def is_cleanup(self, command: bytes) -> bool:
+        """Implement `ShrinkableStore`. A client needs a session in order to delete znodes."""
+        server_ops = (Op.CREATE_SESSION, ATTACH, EXPIRE, Op.DELETE_CONTAINER, DELETE_TTL_NODE)
+        try:
+            return read_operation(command)[0] in server_ops or not may_grow_tree(command)
+        except struct_error:
+            return False
+
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command has no header or an unknown operation.
 
@@ -300,7 +308,9 @@ class ZooKeeperStore:
         path = reader.string("path")
         return self.tree.delete(path, reader.int32("version"), zxid, identities)
 
-    def _edit(self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int) -> Result:
+    def _set_data_if_zxid(
+        self, command: bytes, offset: int, identities: Identities, session_id: int, zxid: int
+    ) -> Result:
         reader = JuteReader(command, offset)
         path, data_buffer, mzxid = reader.string("path"), pack_buffer(reader.buffer("data")), reader.int64("mzxid")
         znode = self.tree.get(path)

@@ -81,3 +81,21 @@ def test_a_stale_read_is_found_without_revisions() -> None:
     assert isinstance(read.response, pb.RangeResponse)
     read.response.kvs[0].value = b"a"
     assert check(to_kv_operations(builder.history), KV).verdict is Verdict.INVALID
+
+
+def test_deletes_and_the_failure_branch_of_a_transaction_are_converted() -> None:
+    delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k"))
+    builder = EtcdHistoryBuilder()
+    builder.write(pb.TxnRequest(compare=[if_value(b"x")], failure=[put_op(b"a")]), process="p")
+    builder.write(pb.TxnRequest(compare=[if_value(b"a")], success=[delete], failure=[put_op(b"b")]), process="p")
+    builder.write(pb.TxnRequest(success=[put_op(b"c")]), process="p")
+    builder.write(pb.TxnRequest(success=[delete]), process="p")
+    builder.read(b"k").process = "p"
+    assert summarize(builder) == [
+        ("put", "k", "a", None, True),
+        ("cas", "k", ["a", None], True, True),
+        ("put", "k", "c", None, True),
+        ("delete", "k", None, True, True),
+        ("get", "k", None, None, True),
+    ]
+    assert check(to_kv_operations(builder.history), KV).verdict is Verdict.VALID

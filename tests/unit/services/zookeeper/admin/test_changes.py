@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
 from quorate.services.common.browse import KEY_CHANGED
-from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit, write
+from quorate.services.zookeeper.store.commands import write
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -42,14 +41,5 @@ def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pyte
             item = await browser.item(b"/key", True)
             assert item is not None and item.value == "theirs"
             assert await browser.update(b"/key", b"merged", int(item.revision)) is None
-
-    on_simulated_loop(work)
-
-
-def test_edit_reaches_the_log_only_from_the_console() -> None:
-    async def work() -> None:
-        async with Cluster() as cluster:
-            raw, mzxid = await create_znode(cluster)
-            assert (await raw.call(2, EDIT_ZNODE, pack_edit(b"/key", b"new", mzxid)))[0] == ErrorCode.UNIMPLEMENTED
 
     on_simulated_loop(work)

@@ -163,17 +163,24 @@ class ZooKeeperClients:
             await session.get(path, synced=True)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + SESSION_EXPIRY_TIMEOUT_S
-        remaining: list[str] = []
-        while not session.has_ended():
-            remaining = []
+        remaining: list[str]
+        while True:
+            remaining, unlisted = [], []
             for directory in (EPHEMERALS_DIR, SHARED_DIR, *LOCK_DIRS):
                 listing = await session.children(directory, synced=True)
                 remaining += [f"{directory}/{name}" for name in listing.children]
-                if listing.is_ok() and directory == EPHEMERALS_DIR:
+                if not listing.is_ok():
+                    unlisted.append(directory)
+                elif directory == EPHEMERALS_DIR:
                     mark_missing_from_listing(client, listing)
-            if not remaining or loop.time() > deadline_s:
+            if not (remaining or unlisted) or loop.time() > deadline_s:
                 break
             await asyncio.sleep(1.0)
+            if session.has_ended():
+                session = await client.ensure_session() or session
+        for directory in unlisted:
+            text = f"{directory} could not be listed for {SESSION_EXPIRY_TIMEOUT_S} s after the faults had ended"
+            self.recorder.report_violation("ephemerals", text)
         for path in remaining:
             text = f"{path} still exists {SESSION_EXPIRY_TIMEOUT_S} s after all clients ended their sessions"
             self.recorder.report_violation("ephemerals", text)
