@@ -188,8 +188,8 @@ def test_intact_frame_that_does_not_decode_is_not_corruption(frame: tuple[int, o
 
 def test_path_traversal_in_service_name_is_rejected(tmp_path: Path) -> None:
     group = BackupGroup(1, "../../x", 41, 3, 0)
-    end = [1, 0, len(FrameForger().build((2, group)))]
-    data = FrameForger().build((2, group), (4, end))
+    end = [1, 0, len(FrameForger().build((2, group), (3, b"")))]
+    data = FrameForger().build((2, group), (3, b""), (4, end))
     with pytest.raises(CorruptBackupError, match="invalid snapshot file name"):
         inspect(write_backup(tmp_path, data))
 

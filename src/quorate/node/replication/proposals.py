@@ -431,9 +431,10 @@ class ProposalQueue:
             return True
 
         forwarded, self._forwarded = self._forwarded, deque()
-        for sender, batch in forwarded:
+        for item in forwarded:
+            sender, batch = item
             if keeps(batch.commands):
-                self._forwarded.append((sender, batch))
+                self._forwarded.append(item)
             else:
                 self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, True))
         pending, self._pending = self._pending, deque()
