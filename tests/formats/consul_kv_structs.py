@@ -13,6 +13,7 @@ KV_SAMPLES: tuple[msgspec.Struct, ...] = (
     kv.SetKey(key="s1", value=b"b2", flags=3, cas=4),
     kv.DeleteKey(key="s1", cas=2),
     kv.DeleteTree(prefix="s1"),
+    kv.DropTombstones(count=1),
     _OPERATION,
     txn.Transaction(operations=(_OPERATION,)),
     store.SnapshotHeader(format_version=1, index=2, min_index=3, row_count=4),

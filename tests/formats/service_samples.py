@@ -406,6 +406,7 @@ def consul_commands(version: int) -> list[bytes]:
         Transaction((Operation("delete", "a/1"), Operation("get", "a/1"))),
         consul_kv.DeleteKey("c", cas=3),
         consul_kv.DeleteTree("b/"),
+        consul_kv.DropTombstones(1),
     ]
     return [msgspec.msgpack.encode(command) for command in commands]
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -56,6 +57,7 @@ from quorate.services.frontends import NoFrontend
 from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord, replica_identity
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
+from quorate.services.registry import SERVICES
 from quorate.services.sharded import AnyService, ShardedService
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.snapshots import SnapshotInfo
@@ -588,6 +590,7 @@ class GroupManager:
             self._environment,
             self._node.config.limits.leader_wait_timeout_ms,
         )
+        group.max_log_bytes = self._max_log_bytes(record.service)
         if hosted.problem:
             self._report(record.group, record.service, hosted.problem)
         group.attach(self._create_frontend(hosted, group))
@@ -626,6 +629,10 @@ class GroupManager:
         group.proposals.admission.budget = config.memory.for_use(WRITES)
         return service.create_frontend(group.store, group, config)
 
+    def _max_log_bytes(self, service: str) -> int:
+        """Return the memory that a service's log may take. The log must fit into twice the quota, with the data."""
+        return self._node.quotas.quota_of(service).own_limit_bytes // 8 if service in SERVICES else sys.maxsize
+
     def _replica_config(self, record: GroupRecord) -> ReplicaConfig:
         timing, limits = self._node.config.timing, self._node.config.limits
         # All groups share one connection to each peer. This window is fixed, so it uses the planned number of shards.
@@ -643,7 +650,7 @@ class GroupManager:
             max_in_flight_bytes=min(in_flight_bytes, limits.max_in_flight_bytes),
             max_message_bytes=limits.max_message_bytes,
             max_uncommitted_bytes=limits.max_uncommitted_bytes,
-            max_log_cache_bytes=limits.max_log_cache_bytes,
+            max_log_cache_bytes=min(limits.max_log_cache_bytes, self._max_log_bytes(record.service) // 2),
             group_id=record.group,
         )
 

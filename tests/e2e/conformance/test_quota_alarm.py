@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 from urllib.request import urlopen
@@ -14,7 +15,7 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 from quorate.services.registry import SERVICES
-from tests.support.conformance.driver import Driver, Refused
+from tests.support.conformance.driver import Driver, Refused, StartDriver
 from tests.support.conformance.drivers import quota_settings
 
 pytestmark = pytest.mark.processes
@@ -70,3 +71,16 @@ def test_full_quota_raises_the_alarm_until_space_is_freed(driver: Driver) -> Non
     client.write("small", b"x")
     assert quota_metric(driver, "used") < QUOTA_BYTES / 4
     assert run(driver, "status").exit_code == 0
+
+
+def test_concurrent_writes_do_not_overshoot_the_quota(start_driver: StartDriver) -> None:
+    driver = start_driver(quota_settings(QUOTA_BYTES))
+    clients = [driver.connect(driver.root) for _ in range(40)]
+
+    def write(number: int) -> None:
+        with suppress(Refused):
+            clients[number].write(f"large-{number}", b"x" * 400_000)
+
+    with ThreadPoolExecutor(len(clients)) as pool:
+        [*pool.map(write, range(len(clients)))]
+    assert QUOTA_BYTES <= quota_metric(driver, "used") < 2 * QUOTA_BYTES

@@ -91,9 +91,10 @@ class HttpClient(Client):
         self._http.sock, self._http.auto_open = connection, False
         self.headers: Mapping[str, str] = {}
         """The header fields of the last response."""
+        self.extra_headers: Mapping[str, str] = {}
 
     def send(self, method: str, path: str, body: object = None) -> None:
-        headers = {"content-type": "application/json"}
+        headers = {"content-type": "application/json", **self.extra_headers}
         if self.credential is not None:
             headers["authorization"] = f"Bearer {self.credential.secret}"
         try:
@@ -169,15 +170,19 @@ class ZooKeeperClient(Client):
 
     def create_many(self, keys: Sequence[str], value: bytes) -> None:
         for batch in _batches(keys, value, 500):
-            self.socket.sendall(b"".join(frame(create_body(1, f"/entries/{key}", value)) for key in batch))
-            errors = []
-            for _ in batch:
-                try:
-                    self._read_reply()
-                except Refused as error:
-                    errors.append(error)
-            if errors:
-                raise errors[0]
+            self.call_many([create_body(1, f"/entries/{key}", value) for key in batch])
+
+    def call_many(self, bodies: Sequence[bytes]) -> None:
+        """Send requests without waiting for each reply, and raise the first error."""
+        self.socket.sendall(b"".join(map(frame, bodies)))
+        errors = []
+        for _ in bodies:
+            try:
+                self._read_reply()
+            except Refused as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     def read(self, key: str) -> bytes | None:
         try:
@@ -349,18 +354,42 @@ class EtcdDriver(Driver):
 
 OBJECTS_CODE = """
 import quorate
+from quorate import crdt
 
 class Entry(quorate.Object):
     value: str = ""
 
     def put(self, value: str) -> None:
         self.value = value
+
+    def echo(self, value: str) -> str:
+        self.value = "1" if self.value == "0" else "0"
+        return value
+
+    def schedule(self, names: list[str]) -> None:
+        for name in names:
+            self.later(86_400, name=name).call(Entry.put, self.key, "")
+
+class Tally(quorate.EventualObject):
+    count: crdt.Counter
+
+    def add(self) -> None:
+        self.count.increment()
+
+@quorate.transaction
+async def create(t: quorate.Transaction, keys: list[str], value: str) -> None:
+    for key in keys:
+        (await t.get(Entry, key)).value = value
 """
 
 
 class ObjectsClient(HttpClient):
     def write(self, key: str, value: bytes) -> None:
         self.call("POST", f"/entry/{key}/put", {"value": value.decode()})
+
+    def create_many(self, keys: Sequence[str], value: bytes) -> None:
+        for batch in _batches(keys, value, 200):
+            self.call("POST", "/create", {"keys": batch, "value": value.decode()})
 
     def read(self, key: str) -> bytes | None:
         value: str = self.call("GET", f"/entry/{key}")["value"]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 
@@ -113,6 +114,8 @@ class ReplicatedGroup:
         """The peers that have confirmed that they paused forwarding for the current leadership transfer."""
         self.bytes_since_snapshot = 0
         """The size of the entries that have been applied since the state in the last snapshot."""
+        self.max_log_bytes = sys.maxsize
+        """A snapshot is due once the applied entries of the service's shards need this much memory."""
         self.snapshot_index = 0
         self.snapshot_bytes = 0
         self.time_ms = 0

@@ -41,6 +41,8 @@ RETRY_DELAY_MS = 30_000
 FULL_DISK_RETRY_DELAY_MS = 1_000
 """While writes are rejected, a snapshot is retried after this time plus five times the duration of the last attempt."""
 SPACE_CHECK_INTERVAL_MS = 250
+ENTRY_OVERHEAD_BYTES = 250
+"""The memory of a log entry in addition to its payload."""
 
 
 class CorruptDataError(Exception):
@@ -140,8 +142,8 @@ class Snapshotter:
         the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
         volume, and the log that a restart must replay proportional to the snapshot. A snapshot is also due for a group
         that keeps the WAL from being truncated, if the WAL is oversized or the disk is nearly full. If that group has
-        nothing to snapshot, its uncommitted entries are rewritten instead. A service's shards divide the threshold
-        among them.
+        nothing to snapshot, its uncommitted entries are rewritten instead. Only a snapshot frees the log's memory, so
+        one is due at `max_log_bytes` too. A service's shards divide both limits among them.
         """
         if self._snapshot_task is not None:
             return
@@ -159,7 +161,9 @@ class Snapshotter:
                 return
         for group in candidates:
             due_bytes = max(self._threshold_bytes // group.shard_count, group.snapshot_bytes // 2)
-            if group.bytes_since_snapshot >= due_bytes:
+            entry_count = group.applied_index - group.snapshot_index
+            memory_bytes = group.bytes_since_snapshot + ENTRY_OVERHEAD_BYTES * entry_count
+            if group.bytes_since_snapshot >= due_bytes or memory_bytes >= group.max_log_bytes // group.shard_count:
                 self.start(group)
                 return
         if self._wal.size_bytes() > 2 * self._threshold_bytes or self._is_space_low or self._wal.is_full:

@@ -8,10 +8,12 @@ may differ between nodes and may have changed when the log is replayed.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Any, Final, TypeVar, cast
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """This is etcd's default. More data takes longer to snapshot and to load, so an operator has to ask for it."""
+
+_Container = TypeVar("_Container", bound="dict[bytes, Any] | set[bytes]")
 
 
 class StorageQuota:
@@ -37,3 +39,12 @@ class StorageQuota:
 
     def is_reached(self) -> bool:
         return self.measure() >= self.limit_bytes
+
+
+def shrink(container: _Container) -> _Container:
+    """Return a dict or set from which items were removed, or a copy if most of its memory is now unused.
+
+    Python frees no memory when items are removed, and a quota counts only those that remain.
+    """
+    is_sparse = container.__sizeof__() > 256 + 160 * len(container)
+    return cast("_Container", container.copy()) if is_sparse else container

@@ -22,6 +22,8 @@ CHUNK_ROWS: Final = 1000
 """The maximum number of rows in a snapshot chunk or a checksum range. They take about a millisecond to process."""
 CHUNK_BYTES: Final = 128 << 10
 """A chunk or range ends with the row that reaches this size."""
+ROW_OVERHEAD_BYTES: Final = 300
+"""The memory that a row uses in addition to its key and data. It measures 200 to 250 bytes."""
 BUCKET_COUNT: Final = 64
 """Rows are spread over this many dicts by `crc32(key)`, so resizing one causes only a short stall at a million rows."""
 
@@ -63,6 +65,10 @@ class Table:
 
     def __len__(self) -> int:
         return len(self._keys)
+
+    def memory_bytes(self) -> int:
+        """Return the estimated memory use of the rows, which counts against a storage quota."""
+        return ROW_OVERHEAD_BYTES * len(self._keys) + self.key_bytes + self.size_bytes
 
     def get(self, key: bytes) -> Row | None:
         row = self._buckets[crc32(key) % BUCKET_COUNT].get(key)

@@ -37,6 +37,7 @@ from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknow
 from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore
+from quorate.services.consul.store.txn import Transaction
 
 C = TypeVar("C", bound="Component")
 
@@ -98,9 +99,10 @@ class Component:
 class PendingWrite:
     """The waiter of a command."""
 
-    __slots__ = ("callback", "deadline_ms", "flow")
+    __slots__ = ("adds_data", "callback", "deadline_ms", "flow")
 
-    def __init__(self, callback: Callable[[Any], None], flow: Hashable, deadline_ms: int) -> None:
+    def __init__(self, callback: Callable[[Any], None], flow: Hashable, deadline_ms: int, adds_data: bool) -> None:
+        self.adds_data = adds_data
         self.callback = callback
         self.flow = flow
         self.deadline_ms = deadline_ms
@@ -125,7 +127,6 @@ class Backend:
         self.group: Final = group
         self.config: Final = config
         self.settings: Final = settings
-        config.quota.measure = lambda: store.size_bytes
         self.node_name: Final = settings.agent_name(group.node_id)
         """The name of this node's agent in the catalog."""
         self.components: list[Component] = []
@@ -133,7 +134,7 @@ class Backend:
         self._waiters: list[PendingWrite] = []
         self._writes: dict[PendingWrite, None] = {}
         """The writes without an outcome, oldest first."""
-        self._flows = Flows(lambda write: write.flow, lambda _, write: write in self._writes, is_ordered=False)
+        self._flows = Flows(lambda write: write.flow, self._is_still_wanted, is_ordered=False)
         self._new_reads: list[Callable[[bool], None]] = []
         self._read_batches: dict[_ReadBatch, None] = {}
         self._ready: deque[Callable[[], None]] = deque()
@@ -187,13 +188,19 @@ class Backend:
             flow: Identifies the client, for fair admission.
             cost: The work of an expensive command. It gets a flow of its own, so that it does not delay small ones.
         """
+        adds_data = command.sets_keys() if isinstance(command, Transaction) else command.adds_data
         try:
+            if adds_data:
+                self.check_quota()
             data = self._encode(command)
         except ConsulError as error:
             callback(error)
             return
         write = PendingWrite(
-            callback, flow if cost is None else (flow, "bulk"), self.group.now_ms() + self.settings.request_timeout_ms
+            callback,
+            flow if cost is None else (flow, "bulk"),
+            self.group.now_ms() + self.settings.request_timeout_ms,
+            adds_data,
         )
         self._writes[write] = None
         if cost is not None:
@@ -204,6 +211,15 @@ class Backend:
             self._schedule_flush()
         else:
             self.group.submit([data], [write], term)
+
+    def _is_still_wanted(self, command: bytes, write: PendingWrite) -> bool:
+        """Withdraw a queued command if it has timed out, or if the quota now forbids it."""
+        if write.adds_data:
+            try:
+                self.check_quota()
+            except ConsulError as error:
+                self._complete(write, error)
+        return write in self._writes
 
     def check_quota(self) -> None:
         """Raise `ConsulError` if the store has no room for more data."""
@@ -221,8 +237,6 @@ class Backend:
         limits = self.config.limits
         if self._has_stopped:
             raise ServerError(*_REJECTIONS[RejectReason.STOPPING])
-        if command.adds_data:
-            self.check_quota()
         try:
             data = encode(command)
         except (OverflowError, UnicodeEncodeError) as error:

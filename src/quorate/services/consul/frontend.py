@@ -16,6 +16,7 @@ from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.agent.timers import Timers
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
+from quorate.services.consul.api.kv import TombstoneCollector
 from quorate.services.consul.api.operator import LeaderTransfer
 from quorate.services.consul.api.routes import Router
 from quorate.services.consul.backend import Backend, Component, PendingWrite
@@ -44,7 +45,9 @@ class ConsulFrontend:
         access_control = AccessControl(backend)
         self._components += [access_control, self._queries]
         timers = Timers(backend)  # It must handle a restore before the components that set timers.
-        self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
+        checks = CheckRunner(backend, timers)
+        config.quota.measure = lambda: store.size_bytes + checks.memory_bytes
+        self._components += [timers, Liveness(backend, timers), checks, TombstoneCollector(backend)]
         self._components.append(DnsService(backend, access_control.dns_authorizer))
         self._components += [SessionTimers(backend), LeaderTransfer(backend), snapshot.RestoreTimer(backend, timers)]
         self.router: Final = Router(backend)

@@ -37,7 +37,7 @@ class ObjectsConfig(ServiceConfig):
     """
     idempotency_cache_bytes: int = int_setting(256 << 20, 1 << 10, 1 << 40)
     """The memory budget, in bytes, for the stored results of opaque idempotency keys. While it is used up, requests
-    with new opaque keys are rejected.
+    with new opaque keys are rejected. The results count against `limits.quota_bytes`, and may take at most half of it.
     """
     cors_origins: tuple[str, ...] = ()
     """The origins of the web pages that may call objects, such as `https://shop.example.com`, or `*` for all. An empty

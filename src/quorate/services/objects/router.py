@@ -366,6 +366,7 @@ class ObjectsRouter:
         full_peers = self.eventual.full_peers = self._full_peers()
         self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes
         for shard_id, shard in self.shards.items():
+            shard.quota.shard_count = len(self.shards)
             shard.quota.other_shards_bytes = total_bytes - shard.quota.used_bytes()
             shard.quota.has_full_replica = any(peer in self._context.host.replicas(shard_id) for peer in full_peers)
         self.eventual.tick(now_ms)

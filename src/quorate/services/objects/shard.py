@@ -84,7 +84,7 @@ class ShardFrontend:
         self.context: Final = context
         worker = context.worker
         self.speculative: Final = SpeculativeState(store)
-        self.quota: Final = Quota(store, context.config.quota)
+        self.quota: Final = Quota(store, context.config.quota, group.wall_ms)
         self.call_queues: Final = CallQueues(store, group, worker, self.speculative, self.quota)
         self.read_gate: Final = ReadGate(shard_id, group, lambda: context.locator.map.version)
         self.read_only_calls: Final = ReadOnlyCalls(store, group, worker, self.read_gate)
@@ -106,7 +106,7 @@ class ShardFrontend:
             context.config.outbound_policy,
         )
         self._sweeper: Final = Sweeper(
-            store, group, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000
+            store, group, self.quota, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000
         )
         self.mover: Final = SlotMover(self, context.host, context.client, context.locator, context.config.scheduler)
         self.has_capacity: Final = asyncio.Event()
@@ -162,10 +162,8 @@ class ShardFrontend:
         Such a request has to pass `check_admission` first. An invalid id may raise `ValueError`.
         """
         store = self.store
-        if (
-            not len(store.results.opaque_index)
-            or opaque_key_bytes(store) < self.context.settings.idempotency_cache_bytes
-        ):
+        limit_bytes = min(self.context.settings.idempotency_cache_bytes, self.quota.max_opaque_key_bytes())
+        if not len(store.results.opaque_index) or opaque_key_bytes(store) < limit_bytes:
             return False
         key = make_result_key(request_id)
         return key >= OPAQUE_PREFIX and store.results.rows.get(key) is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import dataclasses
 from unittest.mock import Mock
@@ -14,6 +15,7 @@ from quorate.services.consul.agent.probes import Outcome
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.store import catalog, restore
 from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.kv_rows import TOMBSTONES
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
 from tests.support.consul_cluster import Cluster
@@ -114,3 +116,53 @@ def test_snapshots_and_acl_changes_are_always_audited(monkeypatch: pytest.Monkey
     cluster.put("/v1/snapshot", cluster.get("/v1/snapshot", headers=ROOT).body, headers=ROOT)
     operations = [call.args[3] for call in audit.record.call_args_list]
     assert operations == ["PUT /v1/acl/token", "GET /v1/snapshot", "PUT /v1/snapshot"]
+
+
+def limit_quota(cluster: Cluster, quota_bytes: int) -> None:
+    quota = cluster.frontend(0).backend.config.quota
+    quota.own_limit_bytes = quota.limit_bytes = quota_bytes
+
+
+@pytest.mark.parametrize("key_bytes", [1, 250, 2_000])
+def test_deleting_keys_frees_the_quota_despite_their_tombstones(key_bytes: int) -> None:
+    cluster, count = one_node(), 0
+    limit_quota(cluster, 100_000)
+    while cluster.put(f"/v1/kv/{count:0{key_bytes}}").status == 200:
+        count += 1
+    index = cluster.get("/v1/kv/?keys").index
+    assert cluster.delete("/v1/kv/?recurse").json and cluster.put("/v1/kv/key").status == 200
+    cluster.wait_until(lambda: cluster.store(0).table.memory_bytes() < 25_000)
+    assert TOMBSTONES.count(cluster.store(0)) < 15
+    assert cluster.get(f"/v1/kv/{0:0{key_bytes}}").index > index, "a blocking query must still see the deletion"
+
+
+def test_check_changes_its_status_at_the_quota_but_its_output_does_not_grow() -> None:
+    cluster = one_node()
+    agent = register(cluster, 0, ttl_ns=600 * SECOND_NS)
+    assert cluster.put("/v1/agent/check/pass/c?note=fine").status == 200
+    limit_quota(cluster, 1)
+    assert cluster.put("/v1/agent/check/fail/c?note=out-of-order").status == 200
+    check = get_check(cluster, agent)
+    assert (check.status, check.output) == ("critical", "out-")
+
+
+def test_queued_writes_are_checked_against_the_quota_again() -> None:
+    cluster = one_node()
+    limit_quota(cluster, 1 << 20)
+
+    async def put_all() -> list[int]:
+        replies = await asyncio.gather(*[cluster.call("PUT", f"/v1/kv/{key}", bytes(400_000)) for key in range(20)])
+        return [reply.status for reply in replies]
+
+    assert sorted(cluster.run(0, put_all())) == [200] * 3 + [507] * 17
+
+
+def test_snapshot_whose_rows_exceed_the_quota_is_refused() -> None:
+    cluster = one_node()
+    for key in range(200):
+        cluster.put(f"/v1/kv/{key}")
+    archive = cluster.get("/v1/snapshot").body
+    limit_quota(cluster, cluster.store(0).size_bytes // 2)
+    assert cluster.put("/v1/snapshot", archive).status == 507
+    limit_quota(cluster, cluster.store(0).size_bytes)
+    assert cluster.put("/v1/snapshot", archive).status == 200

@@ -48,7 +48,7 @@ def test_dead_letter_survives_a_snapshot_and_uses_the_quota_but_cannot_run() -> 
     loader.finish()
     assert store.tasks.find(TASK_ID.encode()) == original.tasks.find(TASK_ID.encode()) is not None
     assert (store.stats()["dead_letters"], store.tasks.has_active(), store.tasks.due(100, 10)) == (1, False, [])
-    assert Quota(store, StorageQuota(1)).is_exhausted()
+    assert Quota(store, StorageQuota(1), lambda: 0).is_exhausted()
     assert isinstance(apply(store, Commit((), completed_tasks=(TASK_ID,))), Aborted)
 
 

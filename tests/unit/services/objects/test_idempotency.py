@@ -32,7 +32,7 @@ def error_of(result: RequestResult) -> str | None:
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    cluster = Cluster(settings=ObjectsConfig(idempotency_retention_s=8, idempotency_cache_bytes=1_000))
+    cluster = Cluster(settings=ObjectsConfig(idempotency_retention_s=8, idempotency_cache_bytes=2_000))
     yield cluster
     vars(cluster).clear()
     with warnings.catch_warnings():

@@ -26,6 +26,7 @@ _log = logging.getLogger(__name__)
 
 NOT_FOUND: Final = "ACL not found"
 MAX_CACHED_RULES: Final = 100_000
+"""Each 100 characters of a rule's name count as another rule."""
 RETRY_INTERVAL_MS: Final = 500
 
 
@@ -69,7 +70,7 @@ class AccessControl(Component):
                 self._clear_cache()
             rules = list(rules_of(self.backend.store, token, self.backend.settings.datacenter))
             authorizer = self._authorizers[links] = RuleAuthorizer(rules, allows_by_default=self.mode is Mode.ALLOW)
-            self._cached_rules += 2 * len(rules) + 30
+            self._cached_rules += 2 * sum(1 + len(rule.name) // 100 for rule in rules) + 30
         return authorizer
 
     def keys_of(self, secret: str) -> Sequence[bytes]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -45,6 +46,9 @@ PROBE_OUTPUT_LIMIT: Final = (1, 1 / 300)
 HEARTBEAT_OUTPUT_LIMIT: Final = (20, 1 / 30)
 """The same for TTL checks, whose clients expect to read back a note that they have just sent."""
 CHECK_WORK: Final = 30
+TIMERS_BYTES: Final = 1_000
+PROBE_BYTES: Final = 3_000
+"""The memory of a managed check's timers, and of the task that probes it."""
 _DEREGISTER: Final = b"deregister "
 """Precedes a check's key in the name of its deregistration timer. The key alone names the TTL timer."""
 _SERF_KEY_SUFFIX: Final = rows.make_key(b"\0", rows.SERF_CHECK_ID)
@@ -61,6 +65,9 @@ class CheckRunner(Component):
         self._prober = Prober(self._on_probed, self._policy, backend.config.scheduler, backend.group.random)
         self._own_prefix = rows.make_key(rows.CHECK_PREFIX, backend.node_name)
         self._output_limits: dict[bytes, TokenBucket] = {}
+        self.memory_bytes = 0
+        """The memory that the managed checks need besides their rows. Nodes that do not probe count it too."""
+        self._bytes_by_check: dict[bytes, int] = {}
         self._stale_keys: dict[bytes, None] = {}
         """The checks whose timers and probes may not match their rows."""
         self._is_refreshing = False
@@ -78,7 +85,7 @@ class CheckRunner(Component):
         Raises:
             ConsulError: The heartbeat could not be confirmed.
         """
-        key, output = rows.check_key(check.node, check.id), _truncate(check, output)
+        key, output = rows.check_key(check.node, check.id), self._limit_output(check, output)
         if key in self._stale_keys:
             self._refresh(key)
         # The renewal fails if the timer has fired, and the write then undoes the expiry.
@@ -129,6 +136,8 @@ class CheckRunner(Component):
     def on_restored(self) -> None:
         self._prober.clear()
         self._output_limits.clear()
+        self._bytes_by_check.clear()
+        self.memory_bytes = 0
         self.on_rows_changed(rows.keys_under(self.backend.store.table, rows.CHECK_PREFIX))
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
@@ -166,8 +175,12 @@ class CheckRunner(Component):
     def _refresh(self, key: bytes) -> None:
         self._stale_keys.pop(key, None)
         check = self._managed_check(key)
+        self.memory_bytes -= self._bytes_by_check.pop(key, 0)
         if check is None:
             self._output_limits.pop(key, None)
+        else:
+            self._bytes_by_check[key] = _memory_bytes(check)
+            self.memory_bytes += self._bytes_by_check[key]
         self._timers.set(key, None if check is None else _ttl_timer(check))
         # Without probes a critical check cannot recover, so its service must not be removed.
         is_paused = self.backend.store.get(PROBES_PAUSED) is not None
@@ -196,11 +209,18 @@ class CheckRunner(Component):
         await self.backend.readable()
         if key in self._stale_keys or (check := self._managed_check(key)) is None:
             return  # The outcome may belong to a definition that has been replaced.
-        output = _truncate(check, outcome.output)
+        output = self._limit_output(check, outcome.output)
         if self._needs_write(key, check, outcome.status, output):
             command = UpdateCheck(check.node, check.id, outcome.status, output, check.modify_index)
             with contextlib.suppress(ConsulError):  # The next probe tries again.
                 await self.backend.submit(command, flow=self)
+
+    def _limit_output(self, check: Check, output: str) -> str:
+        """Truncate a new output. At the storage quota, the status must still change, but the output must not grow."""
+        output = _truncate(check, output)
+        if self.backend.config.quota.is_reached():
+            return output.encode(errors="replace")[: len(check.output.encode())].decode(errors="ignore")
+        return output
 
     def _needs_write(self, key: bytes, check: Check, status: str, output: str) -> bool:
         if status != check.status or output == check.output:
@@ -210,6 +230,17 @@ class CheckRunner(Component):
             limit = self._output_limits[key] = TokenBucket(burst, rate)
         limit.refill(self.backend.group.now_ms() / 1000)
         return limit.tokens >= 1 and limit.consume()
+
+
+def _memory_bytes(check: Check) -> int:
+    """Estimate the memory of a managed check's timers and probes, which hold decoded copies of parts of its row."""
+    definition = check.definition
+    size_bytes = TIMERS_BYTES + 2 * sum(map(sys.getsizeof, (check.node, check.id))) + sys.getsizeof(check.output)
+    if definition.http or definition.tcp:
+        texts = [definition.http, definition.tcp, definition.method, definition.body, definition.tls_server_name]
+        headers = [text for name, values in (definition.header or {}).items() for text in (name, *values)]
+        size_bytes += PROBE_BYTES + 2 * sum(map(sys.getsizeof, texts + headers))
+    return size_bytes
 
 
 def _ttl_timer(check: Check) -> Timer | None:

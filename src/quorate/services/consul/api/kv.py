@@ -17,11 +17,22 @@ from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.request import NOT_FOUND, TEXT, Request, Route
+from quorate.services.consul.backend import Component
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import kv, sessions
-from quorate.services.consul.store.kv_rows import ENTRIES, TOMBSTONES, Entry, decode_entry, row_key
+from quorate.services.consul.store.kv_rows import (
+    ENTRIES,
+    MAX_TOMBSTONE_NAME_BYTES,
+    TOMBSTONE_OVERHEAD_BYTES,
+    TOMBSTONES,
+    Entry,
+    decode_entry,
+    row_key,
+)
 from quorate.services.consul.store.state import RowSource, State
 
+MAX_DROPPED_TOMBSTONES: Final = 500
+"""Dropping this many in one command takes a few milliseconds."""
 MAX_INLINE_ROWS: Final = 200
 MAX_INLINE_BYTES: Final = 128 << 10
 """A prefix with more rows or bytes than these is read in steps."""
@@ -159,6 +170,26 @@ def _reject_conflicts(request: Request, *flags: str) -> None:
     if len(request.query) > 1 and sum(flag in request.query for flag in flags) > 1:
         parameters = sorted(item for item in request.query.items() if item[0] != "token")
         raise ConsulError(400, f"Conflicting flags: {urlencode(parameters)}")
+
+
+class TombstoneCollector(Component):
+    """On the leader, drops the tombstones that could take more than an eighth of the storage quota."""
+
+    _is_proposing = False
+
+    def tick(self, now_ms: int) -> None:
+        group = self.backend.group
+        if not self._is_proposing and group.leadership.leader == group.node_id and (surplus := self._surplus()) > 0:
+            self._is_proposing = True
+            command = kv.DropTombstones(min(surplus, MAX_DROPPED_TOMBSTONES))
+            self.backend.propose(command, self._on_result, group.leadership.term)
+
+    def _surplus(self) -> int:
+        tombstone_bytes = TOMBSTONE_OVERHEAD_BYTES + 2 * MAX_TOMBSTONE_NAME_BYTES
+        return TOMBSTONES.count(self.backend.store) - self.backend.config.quota.limit_bytes // 8 // tombstone_bytes
+
+    def _on_result(self, result: object) -> None:
+        self._is_proposing = False
 
 
 ROUTES: Final = (Route("GET", "/v1/kv/", get), Route("PUT", "/v1/kv/", put), Route("DELETE", "/v1/kv/", delete))

@@ -16,10 +16,12 @@ from http import HTTPStatus
 from itertools import chain
 from typing import Final
 
+import msgspec
+
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.http1.messages import AnyResponse, Response
-from quorate.services.common.table import CHUNK_BYTES, CHUNK_ROWS, Rows
+from quorate.services.common.table import CHUNK_BYTES, CHUNK_ROWS, ROW_OVERHEAD_BYTES, Rows
 from quorate.services.consul.agent.timers import Timer, Timers
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.operator import as_cluster_operator
@@ -34,6 +36,8 @@ from quorate.services.consul.store.store import FORMAT_VERSION
 PATH: Final = "/v1/snapshot"
 MAX_ARCHIVE_BYTES: Final = 64 << 20
 MAX_STATE_BYTES: Final = 512 << 20
+MAX_QUOTA_RATIO: Final = 1.25
+"""A snapshot may exceed the storage quota by this factor, so that one of a full store can be restored."""
 MAX_PART_BYTES: Final = 256 << 10
 ABANDONED_AFTER_MS: Final = 60_000
 FORMAT_LINE: Final = b"Quorate's Consul store, format %d\n" % FORMAT_VERSION
@@ -123,7 +127,8 @@ async def restore_snapshot(request: Request) -> Response:
 async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
     """Replicate and verify the archive's records. Return the snapshot's index, and whether this cluster signed it."""
     limits, run = request.backend.config.limits, request.backend.config.scheduler.run
-    reader = ArchiveReader(request.http.body, min(MAX_STATE_BYTES, request.backend.config.quota.limit_bytes))
+    size_bytes, quota_bytes = 0, request.backend.config.quota.limit_bytes
+    reader = ArchiveReader(request.http.body, min(MAX_STATE_BYTES, int(MAX_QUOTA_RATIO * quota_bytes)))
     part_bytes = min(MAX_PART_BYTES, limits.max_request_bytes // 2)
     try:
         index = await run(reader.open(), Priority.BULK)
@@ -133,6 +138,10 @@ async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
         await request.submit(restore.BeginRestore(restore_id))
         signer = _create_signer(request.backend.store, index)
         while (record := await run(reader.next_record(), Priority.BULK)) is not None:
+            size_bytes += _memory_bytes(record)
+            if size_bytes > MAX_QUOTA_RATIO * quota_bytes:
+                message = f"it exceeds the storage quota of {quota_bytes} bytes; raise limits.quota_bytes"
+                raise ConsulError(507, f"failed to restore snapshot: {message}")
             _sign(signer, record)
             for start in range(0, len(record), part_bytes):
                 end = start + part_bytes
@@ -140,6 +149,14 @@ async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
     except ArchiveError as error:
         raise ConsulError(500, str(error)) from None
     return index, signer is not None and hmac.compare_digest(signer.digest(), first[len(FORMAT_LINE) :])
+
+
+def _memory_bytes(record: bytes) -> int:
+    """Estimate the memory of a record's rows. The store rejects a record that is not a list of rows."""
+    try:
+        return len(record) + ROW_OVERHEAD_BYTES * len(msgspec.msgpack.decode(record, type=list[msgspec.Raw]))
+    except (msgspec.MsgspecError, RecursionError):
+        return len(record)
 
 
 class RestoreTimer(Component):

@@ -78,9 +78,7 @@ def transact(request: Request) -> HandlerResult:
     if (refusal := _refuse(request, operations)).errors:
         return run_to_completion(_render(request, refusal))
     for operation in operations:
-        if operation.verb in ("set", "cas", "lock"):
-            request.backend.check_quota()
-        elif operation.verb == "unlock":
+        if operation.verb == "unlock":
             request.backend.check_quota_if_larger(operation.key, operation.value or b"")
     store = request.backend.store
     trees = (operation.key for operation in operations if operation.verb in ("get-tree", "delete-tree"))

@@ -38,6 +38,12 @@ class DeleteTree(Command, frozen=True, tag=3):
     prefix: str
 
 
+class DropTombstones(Command, frozen=True, tag=4):
+    """Drops the oldest tombstones, because they take too much of a small storage quota."""
+
+    count: int
+
+
 def set_key(state: State, command: SetKey) -> bool:
     if command.cas is not None and command.cas != kv_rows.modify_index(state, command.key):
         return False
@@ -70,4 +76,11 @@ def delete_tree(state: State, command: DeleteTree) -> Steps[bool]:
     return True
 
 
-HANDLERS: Final[Handlers] = MappingProxyType({SetKey: set_key, DeleteKey: delete_key, DeleteTree: delete_tree})
+def drop_tombstones(state: State, command: DropTombstones) -> bool:
+    kv_rows.TOMBSTONES.drop_oldest(state, command.count)
+    return True
+
+
+HANDLERS: Final[Handlers] = MappingProxyType(
+    {SetKey: set_key, DeleteKey: delete_key, DeleteTree: delete_tree, DropTombstones: drop_tombstones}
+)

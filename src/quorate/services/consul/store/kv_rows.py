@@ -12,12 +12,16 @@ from typing import Final
 
 import msgspec
 
+from quorate.services.common.table import ROW_OVERHEAD_BYTES
 from quorate.services.consul.store.state import ROW_WORK, RowSource, State, encode
 
 ENTRIES: Final = b"kv"
 LOCKS: Final = b"kl"
 DELETE_WORK: Final = 6 * ROW_WORK
 """The work of `delete_entry`."""
+MAX_TOMBSTONE_NAME_BYTES: Final = 256
+"""A tombstone holds its name twice. For a longer name, it would need more memory than the deletion frees."""
+TOMBSTONE_OVERHEAD_BYTES: Final = 2 * ROW_OVERHEAD_BYTES
 
 _INDEX_BYTES: Final = 8
 
@@ -38,12 +42,22 @@ class Tombstones:
 
     def add(self, state: State, name: bytes) -> None:
         """Record that the current command deletes `name`."""
+        if len(name) > MAX_TOMBSTONE_NAME_BYTES:
+            self.raise_floor(state, state.next_index)
+            return
         self.discard(state, name)
         state.put(self.by_name + name)
         state.put(self._age_key(state.next_index, name))
-        if state.count(self._by_age) > state.max_tombstones:
+        if self.count(state) > state.max_tombstones:
             # Drop a batch, so that the floor rarely moves between two queries of one client.
-            oldest = state.keys(self._by_age, state.max_tombstones // 50 + 1)
+            self.drop_oldest(state, state.max_tombstones // 50 + 1)
+
+    def count(self, state: State) -> int:
+        return state.count(self._by_age)
+
+    def drop_oldest(self, state: State, count: int) -> None:
+        """Replace up to `count` tombstones with a higher floor."""
+        if oldest := state.keys(self._by_age, count):
             self.raise_floor(state, state.index_of(oldest[-1]))
             for key in oldest:
                 self.discard(state, key[len(self._by_age) + _INDEX_BYTES :])

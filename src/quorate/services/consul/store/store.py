@@ -159,7 +159,11 @@ class ConsulStore(State):
 
     @property
     def size_bytes(self) -> int:
-        return self.table.size_bytes + self.table.key_bytes
+        """The size that counts against the storage quota.
+
+        It omits the overhead of tombstones, so that a deletion always frees space. `TombstoneCollector` bounds them.
+        """
+        return self.table.memory_bytes() - kv_rows.TOMBSTONE_OVERHEAD_BYTES * kv_rows.TOMBSTONES.count(self)
 
     def stats(self) -> dict[str, int]:
         pause = self.get(restore.PROBES_PAUSED)

@@ -38,6 +38,10 @@ class Transaction(Command, frozen=True, tag=6):
 
     operations: tuple[Operation, ...]
 
+    def sets_keys(self) -> bool:
+        """Return whether the transaction is refused while the storage quota is reached."""
+        return any(operation.verb in ("set", "cas", "lock") for operation in self.operations)
+
 
 class Outcome:
     """The result of a transaction. It has succeeded if there are no errors."""

@@ -334,7 +334,7 @@ class Keyspace:
                 version = KeyVersion(key, value, latest.create_revision, revision, version_number + 1, lease)
                 reclaimable_bytes = VERSION_OVERHEAD_BYTES + len(key) + len(latest.value)
                 if latest.lease:
-                    self.leases[latest.lease].keys.discard(key)
+                    self.leases[latest.lease].detach(key)
             else:
                 version = KeyVersion(key, value, revision, revision, 1, lease)
                 reclaimable_bytes = 0
@@ -376,7 +376,7 @@ class Keyspace:
             else:
                 older.append(latest)
             if latest.lease:
-                self.leases[latest.lease].keys.discard(key)
+                self.leases[latest.lease].detach(key)
             added_bytes += len(key)
             reclaimable_bytes += len(latest.value)
             deleted.append(latest)
@@ -448,7 +448,7 @@ class Keyspace:
         # The lease may have ended with this deletion or after it.
         lease = self.leases.get(latest.lease)
         if lease is not None:
-            lease.keys.discard(key)
+            lease.detach(key)
 
     def lease_keys(self, lease: Lease, revision: int) -> Iterable[bytes]:
         """Return the keys attached to `lease`, in no particular order. `revision` must be the current revision.

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple, Protocol
 
+from quorate.services.common.quota import shrink
+
 MIN_TTL_S: Final = 2
 """A shorter TTL is rounded up to this, as etcd does with its default election timeout."""
 MAX_TTL_S: Final = 9_000_000_000
@@ -42,6 +44,10 @@ class Lease:
         for writer, unwritable_key in self.unwritable_keys.items():
             if unwritable_key is None and not writer.may_write(key):
                 self.unwritable_keys[writer] = key
+
+    def detach(self, key: bytes) -> None:
+        self.keys.discard(key)
+        self.keys = shrink(self.keys)
 
 
 class LeaseChange(NamedTuple):

@@ -70,7 +70,7 @@ class KeyspaceLoader:
         key = version.key
         if previous is not None and previous.lease:
             if previous.lease in leases:
-                leases[previous.lease].keys.discard(key)
+                leases[previous.lease].detach(key)
             else:
                 del self._missing_leases[key]
         if version.lease:

@@ -24,6 +24,7 @@ from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries, encode
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.sorted_keys import SortedKeys
+from quorate.services.common.table import ROW_OVERHEAD_BYTES
 from quorate.services.objects.eventual.merkle import MerkleTree, position_of, slot_at, span_of
 from quorate.services.objects.eventual.records import (
     DropSlots,
@@ -35,7 +36,6 @@ from quorate.services.objects.eventual.records import (
     decode_record,
     encode_record,
 )
-from quorate.services.objects.execution.quota import ROW_OVERHEAD_BYTES
 from quorate.services.objects.store.commands import object_slot
 
 SNAPSHOT_SLICE_BYTES: Final = 256 << 10

@@ -8,22 +8,34 @@ from typing import Final
 import msgspec
 
 from quorate.services.api import Group, RejectReason
-from quorate.services.objects.store.commands import Sweep
-from quorate.services.objects.store.store import RESULT_RETENTION_MS, STRICT_CLOCK_SKEW_MS, ApplyResult, ObjectsStore
+from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.store.commands import Sweep, key_timestamp_ms, time_prefix
+from quorate.services.objects.store.store import (
+    RESULT_RETENTION_MS,
+    STRICT_CLOCK_SKEW_MS,
+    SWEEP_BATCH_SIZE,
+    ApplyResult,
+    ObjectsStore,
+)
 
 MAX_AHEAD_MS: Final = RESULT_RETENTION_MS // 2
 """The store's time is set back when it is further ahead of the leader's clock than this."""
 MAX_BEHIND_MS: Final = STRICT_CLOCK_SKEW_MS // 2
 """While log timestamps do not advance, the store's time is set forward when it lags by more than this."""
+MIN_RETENTION_MS: Final = 10_000
+"""Results with timestamped ids are kept for only this long while they take space that objects may need."""
 
 
 class Sweeper:
     """Proposes `Sweep` commands on the leader, which expire cached results and correct the objects store's clock."""
 
-    def __init__(self, store: ObjectsStore, group: Group, is_leader: Callable[[], bool], retention_ms: int) -> None:
+    def __init__(
+        self, store: ObjectsStore, group: Group, quota: Quota, is_leader: Callable[[], bool], retention_ms: int
+    ) -> None:
         """`retention_ms` is how long the results of requests with opaque idempotency keys are kept."""
         self._store: Final = store
         self._group: Final = group
+        self._quota: Final = quota
         self._is_leader: Final = is_leader
         self._retention_ms: Final = retention_ms
         self._is_in_flight = False
@@ -36,11 +48,20 @@ class Sweeper:
         ahead_ms = store.time_ms - store.results.evicted.next_free_ms(wall_ms)
         sets_time = ahead_ms > MAX_AHEAD_MS or (store.log_time_ms > wall_ms and ahead_ms < -MAX_BEHIND_MS)
         expire_before_ms = wall_ms - self._retention_ms
-        if sets_time or store.needs_sweep(expire_before_ms):
+        horizon_ms = self._early_horizon_ms(wall_ms)
+        if sets_time or horizon_ms or store.needs_sweep(expire_before_ms):
             self._is_in_flight = True
             self._group.submit(
-                [msgspec.msgpack.encode(Sweep(expire_before_ms, wall_ms if sets_time else None))], [self]
+                [msgspec.msgpack.encode(Sweep(expire_before_ms, wall_ms if sets_time else None, horizon_ms))], [self]
             )
+
+    def _early_horizon_ms(self, wall_ms: int) -> int:
+        """Return a horizon that evicts the oldest results if there are too many, or else 0."""
+        if not self._quota.excess_result_bytes():
+            return 0
+        retention_ms = MIN_RETENTION_MS if self._quota.is_half_used() else RESULT_RETENTION_MS
+        oldest = self._store.results.rows.keys(b"", time_prefix(wall_ms - retention_ms), SWEEP_BATCH_SIZE)
+        return key_timestamp_ms(oldest[-1]) + 1 if oldest else 0
 
     # --- commits.Waiter --------------------------------------------------------------------------------
 

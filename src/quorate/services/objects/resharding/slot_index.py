@@ -16,8 +16,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.shard_map import ShardId, SlotMove
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.common.table import Rows, Table
-from quorate.services.objects.execution.quota import ROW_OVERHEAD_BYTES
+from quorate.services.common.table import ROW_OVERHEAD_BYTES, Rows, Table
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
     TIMESTAMP_BYTES,

@@ -246,6 +246,8 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """Results with opaque ids that were stored before this Unix time are deleted."""
     time_ms: int | None = None
     """Replaces the store's time, which an earlier leader with a fast clock has advanced."""
+    horizon_ms: int = 0
+    """Results with earlier timestamped ids are evicted before their time, and such ids are rejected from now on."""
 
 
 class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):

@@ -368,6 +368,9 @@ class ObjectsStore:
         if command.time_ms is not None:
             self.time_ms = self.results.evicted.next_free_ms(command.time_ms)
             self.results.set_horizon(max(command.time_ms - RESULT_RETENTION_MS, 0))
+        if command.horizon_ms:
+            self.results.raise_horizon(command.horizon_ms)
+            self.results.evict(SWEEP_BATCH_SIZE)
         self.tasks.sweep(SWEEP_BATCH_SIZE)
         future_ms = self.time_ms + MAX_CLOCK_SKEW_MS
         self.results.sweep(

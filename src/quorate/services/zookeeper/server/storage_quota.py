@@ -11,15 +11,19 @@ from typing import Final
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.services.zookeeper.server.connection import PendingWrite
 from quorate.services.zookeeper.store.commands import may_grow_tree
-from quorate.services.zookeeper.store.tree import ZnodeTree
+from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 ZNODE_OVERHEAD_BYTES: Final = 300
 """Approximate memory that a znode uses in addition to its path, data and ACL."""
+SESSION_BYTES: Final = 600
+"""Approximate memory of a session and its timer. A full quota refuses no sessions, because deletions need one."""
 
 
-def used_bytes(tree: ZnodeTree) -> int:
-    """Return the estimated memory use of the tree."""
-    return tree.data_bytes + tree.acl_bytes + ZNODE_OVERHEAD_BYTES * tree.node_count
+def used_bytes(store: ZooKeeperStore) -> int:
+    """Return the estimated memory use of the store."""
+    tree = store.tree
+    overhead_bytes = ZNODE_OVERHEAD_BYTES * tree.node_count + SESSION_BYTES * len(store.sessions)
+    return tree.data_bytes + tree.metadata_bytes + overhead_bytes
 
 
 def reject_if_growing(command: bytes, write: PendingWrite) -> bool:

@@ -47,7 +47,7 @@ class WriteBatcher:
     def __init__(self, context: ServerContext[Connection]) -> None:
         self._context = context
         self._quota = context.config.quota
-        self._quota.measure = lambda: storage_quota.used_bytes(context.store.tree)
+        self._quota.measure = lambda: storage_quota.used_bytes(context.store)
         self._flows = Flows(_flow_of, self._recheck)
         self._failed: dict[Connection, None] = {}
         """Connections that lost a write, and whose later writes must be dropped before the next submission."""

@@ -14,6 +14,7 @@ from typing import Final
 
 from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.protocol import STAT
+from quorate.services.common.quota import shrink
 from quorate.services.zookeeper.store.costs import sort_in_steps
 from quorate.services.zookeeper.store.tree import (
     CHILDREN_CHANGED,
@@ -108,7 +109,7 @@ def create_siblings(
     parent.children = siblings
     tree.node_count += created
     tree.data_bytes += total_bytes
-    tree.acl_bytes += created * len(acl)
+    tree.metadata_bytes += created * len(acl) + sum(map(len, paths[:created]))
     cversion += created
     if cversion > INT32_MAX:
         cversion -= 2**32
@@ -169,12 +170,12 @@ def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
         total_bytes += len(path) + len(node.data_buffer) - 4
         nodes.append(node)
     if nodes:
-        if not siblings:
-            # This also frees the memory of a dict that was once large.
-            parent.children = NO_CHILDREN
+        parent.children = shrink(siblings) or NO_CHILDREN
+        if session_paths:
+            tree.ephemerals[owner] = shrink(session_paths)
         tree.node_count -= len(nodes)
         tree.data_bytes -= total_bytes
-        tree.acl_bytes -= sum([len(deleted_node.acl) for deleted_node in nodes])
+        tree.metadata_bytes -= sum([len(gone.acl) for gone in nodes]) + sum(map(len, paths[: len(nodes)]))
         record_child_deletions(parent, len(nodes), zxid)
         undo.edge_changes.append((paths[: len(nodes)], nodes, parent, False, 0))
     return len(nodes)
@@ -295,7 +296,7 @@ def _filter_children(
         if is_owned:
             deleted += 1
             data_bytes += len(names[index]) + len(node.data_buffer)
-            tree.acl_bytes -= len(node.acl)
+            tree.metadata_bytes -= len(prefix) + len(names[index]) + len(node.acl)
             if has_overlay:
                 tree.save_to_overlay(prefix + names[index], node)
         else:

@@ -253,7 +253,7 @@ class LoadedState(msgspec.Struct, frozen=True):
     root: Znode
     node_count: int
     data_bytes: int
-    acl_bytes: int
+    metadata_bytes: int
     ephemerals: dict[int, dict[bytes, None]]
     containers: dict[bytes, None]
     sessions: dict[int, Session]
@@ -273,7 +273,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
         self._filled_count = 0
         self._placeholder_count = 0
         self._data_bytes = 0
-        self._acl_bytes = 0
+        self._metadata_bytes = 0
         self._ephemerals: dict[int, dict[bytes, None]] = {}
         self._containers: dict[bytes, None] = {}
         self._ttls: dict[bytes, int] = {}
@@ -309,7 +309,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
                 root=self._sentinel.children[b""],
                 node_count=header.node_count,
                 data_bytes=self._data_bytes,
-                acl_bytes=self._acl_bytes,
+                metadata_bytes=self._metadata_bytes,
                 ephemerals=self._ephemerals,
                 containers=self._containers,
                 sessions=self._sessions,
@@ -342,7 +342,8 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
             self._filled_count += len(names)
             self._data_bytes += sum(map(len, names)) + sum(map(len, nodes.data_buffers))
             self._data_bytes += (len(prefix) - 4) * len(names)
-            self._acl_bytes += sum([len(node.acl) for node in znodes])
+            self._metadata_bytes += sum([len(node.acl) for node in znodes])
+            self._metadata_bytes += sum(map(len, names)) + len(prefix) * len(names)
             if len(parent.children) - initial_count != len(names):
                 raise ValueError(f"snapshot: {prefix!r} has two children with the same name")
         else:
@@ -384,7 +385,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
             return
         self._filled_count += 1
         self._data_bytes += path_bytes + len(node.data_buffer) - 4
-        self._acl_bytes += len(node.acl)
+        self._metadata_bytes += path_bytes + len(node.acl)
         if existing is None:
             _add_child(parent, name, node)
             return

@@ -440,7 +440,7 @@ class ZooKeeperStore:
             state.root,
             state.node_count,
             state.data_bytes,
-            state.acl_bytes,
+            state.metadata_bytes,
             state.ephemerals,
             state.containers,
             state.ttls,
@@ -527,11 +527,12 @@ class ZooKeeperStore:
         hasher.update(repr((sorted(self.tree.containers), self.tree.data_bytes)).encode())
         for path, ttl_ms in sorted(self.tree.ttls.items()):
             hasher.update(repr((path, ttl_ms)).encode())
-        acl_bytes = 0
+        size_bytes = 0
         for path, node in self._walk():
             hasher.update(repr((path, node.data_buffer, node.stat, node.acl)).encode())
-            acl_bytes += len(node.acl)
-        assert self.tree.undo is not None or acl_bytes == self.tree.acl_bytes, (acl_bytes, self.tree.acl_bytes)
+            size_bytes += len(path or b"/") + len(node.acl)
+        counted_bytes = self.tree.metadata_bytes
+        assert self.tree.undo is not None or size_bytes == counted_bytes, (size_bytes, counted_bytes)
         return hasher.hexdigest()
 
     def _walk(self) -> Iterator[tuple[bytes, Znode]]:

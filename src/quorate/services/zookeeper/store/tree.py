@@ -35,6 +35,7 @@ from typing import Final, TypeAlias
 
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import STAT, EventType
+from quorate.services.common.quota import shrink
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER, Identities, Permission
@@ -106,18 +107,18 @@ class UndoLog:
     """Records the znode changes of a partly applied command, for rollback and so that readers see the old state."""
 
     __slots__ = (
-        "acl_bytes",
         "data_bytes",
         "deleted",
         "edge_changes",
         "events_sent",
+        "metadata_bytes",
         "node_count",
         "preimages",
         "replaced_children",
         "zxid_bytes",
     )
 
-    def __init__(self, zxid: int, node_count: int, data_bytes: int, acl_bytes: int) -> None:
+    def __init__(self, zxid: int, node_count: int, data_bytes: int, metadata_bytes: int) -> None:
         self.zxid_bytes = zxid.to_bytes(8, "big")
         self.events_sent = False
         """Whether watchers have been notified of the changes. From then on, a reader must not see the old state, or it
@@ -125,7 +126,7 @@ class UndoLog:
         """
         self.node_count = node_count
         self.data_bytes = data_bytes
-        self.acl_bytes = acl_bytes
+        self.metadata_bytes = metadata_bytes
         self.preimages: dict[bytes, tuple[Znode, Preimage]] = {}
         """The first znode at each path that was changed or deleted, with its preimage. Later znodes at that path are
         new.
@@ -165,12 +166,12 @@ class ZnodeTree:
     __slots__ = (
         "_overlay_zxid",
         "_sentinel",
-        "acl_bytes",
         "containers",
         "data_bytes",
         "ephemerals",
         "extra_work",
         "is_recording",
+        "metadata_bytes",
         "node_count",
         "observers",
         "overlay",
@@ -195,8 +196,11 @@ class ZnodeTree:
         self.node_count = 4
         self.data_bytes = sum(map(len, RESERVED_PATHS))
         """Total size of all paths and data, counted as ZooKeeper does."""
-        self.acl_bytes = sum([len(node.acl) for node in (root, system, quota, config)])
-        """Total size of all ACLs. A shared ACL counts once for each znode."""
+        self.metadata_bytes = self.data_bytes + sum([len(node.acl) for node in (root, system, quota, config)])
+        """Total size of all ACLs, and of all paths, which `ephemerals`, `containers` or `ttls` may hold again.
+
+        A shared ACL counts once for each znode.
+        """
         self.extra_work = 0
         """Work units that long ACLs and subtree quotas have cost. The store charges them to its work budget."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
@@ -276,7 +280,7 @@ class ZnodeTree:
         root: Znode,
         node_count: int,
         data_bytes: int,
-        acl_bytes: int,
+        metadata_bytes: int,
         ephemerals: dict[int, dict[bytes, None]],
         containers: dict[bytes, None],
         ttls: dict[bytes, int],
@@ -288,7 +292,7 @@ class ZnodeTree:
         self._sentinel.children[b""] = root
         self.node_count = node_count
         self.data_bytes = data_bytes
-        self.acl_bytes = acl_bytes
+        self.metadata_bytes = metadata_bytes
         self.ephemerals = ephemerals
         self.containers = containers
         self.ttls = ttls
@@ -298,7 +302,7 @@ class ZnodeTree:
 
     def start_undo(self, zxid: int) -> None:
         """Start recording changes. Until `stop_undo`, `read` returns the tree as it is now."""
-        self.undo = UndoLog(zxid, self.node_count, self.data_bytes, self.acl_bytes)
+        self.undo = UndoLog(zxid, self.node_count, self.data_bytes, self.metadata_bytes)
         self.is_recording, self.read = True, self._get_committed
 
     def stop_undo(self) -> None:
@@ -338,7 +342,7 @@ class ZnodeTree:
         for node, (data_buffer, stat, acl) in undo.preimages.values():
             node.data_buffer, node.stat, node.acl = data_buffer, stat, acl
             yield 1
-        self.node_count, self.data_bytes, self.acl_bytes = undo.node_count, undo.data_bytes, undo.acl_bytes
+        self.node_count, self.data_bytes, self.metadata_bytes = undo.node_count, undo.data_bytes, undo.metadata_bytes
 
     def _roll_back_creates(self, paths: list[bytes], parent: Znode, name_offset: int) -> None:
         """Remove newly created siblings, which all have the same owner. Their names start at `name_offset`."""
@@ -347,7 +351,9 @@ class ZnodeTree:
             session_paths = self.ephemerals[owner]
             for path in paths:
                 del session_paths[path]
-            if not session_paths:
+            if session_paths:
+                self.ephemerals[owner] = shrink(session_paths)
+            else:
                 del self.ephemerals[owner]
         for path in paths:
             del children[path[name_offset:]]
@@ -355,9 +361,8 @@ class ZnodeTree:
                 self.containers.pop(path, None)
             if self.ttls:
                 self.ttls.pop(path, None)
+        parent.children = shrink(children) or NO_CHILDREN
         self.node_count -= len(paths)
-        if not children:
-            parent.children = NO_CHILDREN
 
     def start_overlay(self, zxid: int) -> None:
         """Start saving the first preimage of each znode that exists now, that is, whose czxid is at most `zxid`."""
@@ -631,7 +636,7 @@ class ZnodeTree:
         fields[AVERSION_INDEX] = next_version(aversion)
         if self.is_recording:
             self.save_preimage(path, node)
-        self.acl_bytes += len(acl) - len(node.acl)
+        self.metadata_bytes += len(acl) - len(node.acl)
         node.acl = acl
         node.stat = _pack_stat(*fields)
         return (_OK, zxid, node.stat, _NO_EVENTS)
@@ -673,26 +678,26 @@ class ZnodeTree:
             parent.children[name] = node
         self.node_count += 1
         self.data_bytes += len(path) + len(node.data_buffer) - 4
-        self.acl_bytes += len(node.acl)
+        self.metadata_bytes += len(path) + len(node.acl)
         if owner:
             self.ephemerals.setdefault(owner, {})[path] = None
 
     def _detach(self, parent: Znode, name: bytes, path: bytes, owner: int) -> None:
         children = parent.children
         node = children.pop(name)
-        if not children:
-            # This also frees the memory of a dict that was once large.
-            parent.children = NO_CHILDREN
+        parent.children = shrink(children) or NO_CHILDREN
         self.node_count -= 1
         self.data_bytes -= len(path) + len(node.data_buffer) - 4
-        self.acl_bytes -= len(node.acl)
+        self.metadata_bytes -= len(path) + len(node.acl)
         self.containers.pop(path, None)
         if self.ttls:
             self.ttls.pop(path, None)
         if owner:
             session_paths = self.ephemerals[owner]
             del session_paths[path]
-            if not session_paths:
+            if session_paths:
+                self.ephemerals[owner] = shrink(session_paths)
+            else:
                 del self.ephemerals[owner]
 
 

@@ -85,7 +85,7 @@ def test_replacing_a_named_task_is_allowed_over_quota() -> None:
     store = ObjectsStore()
     timer, other = (Commit((), tasks=(Task(TaskSpec(1, "/cell/a/add", b"{}", name=name)),)) for name in "ab")
     store.apply([msgspec.msgpack.encode(timer)], 0)
-    quota = Quota(store, StorageQuota(1))
+    quota = Quota(store, StorageQuota(1), lambda: 0)
     assert not quota.rejects(timer) and quota.rejects(other)
 
 
@@ -113,3 +113,24 @@ def test_shards_stop_growing_when_a_follower_is_full_of_other_shards() -> None:
     assert exhausted and exhausted <= {*followed}
     quota.measure = lambda: 0
     cluster.wait_until(lambda: not any(r.quota.is_exhausted() for s in range(5) for r in cluster.replicas(s).values()))
+
+
+def test_results_are_evicted_early_and_then_stop_counting() -> None:
+    cluster = Cluster(quota_bytes=10_000)
+    leader = cluster.leader
+    problems = [cluster.add(leader, APPLES, 1).problem for _ in range(60)]
+    assert problems[0] is None and problems[-1] is not None and problems[-1].name == "OverQuota"
+    assert cluster.shard(leader).context.config.quota.is_reached()
+    assert cluster.run(leader, cluster.frontend(leader).delete(APPLES)).problem is None
+    cluster.wait_until(lambda: not cluster.shard(leader).quota.is_half_used(), 15)
+    assert cluster.add(leader, APPLES, 1).problem is None
+
+
+@pytest.mark.parametrize("is_opaque", [True, False])
+def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -> None:
+    cluster = Cluster(quota_bytes=10_000)
+    prefix = "opaque" if is_opaque else cluster.time_ms() + 3_600_000
+    problems = [cluster.add(0, APPLES, 1, f"{prefix}-{number:08}").problem for number in range(60)]
+    assert problems[0] is None and problems[-1] is not None
+    cluster.sleep(120)
+    assert cluster.add(0, PEARS, 1).problem is None

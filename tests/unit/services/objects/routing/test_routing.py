@@ -297,7 +297,7 @@ def test_listing_has_each_key_once_while_slots_move(cluster: TwoShards) -> None:
 
 
 def test_full_idempotency_cache_affects_only_its_shard() -> None:
-    cluster = TwoShards(ObjectsConfig(idempotency_cache_bytes=1_024))
+    cluster = TwoShards(ObjectsConfig(idempotency_cache_bytes=2_000))
     cluster.split()
     node = cluster.outsider(1)
     results = [cluster.add(node, cluster.moving[0], 1, f"opaque-{number}") for number in range(5)]

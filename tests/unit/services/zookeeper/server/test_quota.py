@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, PathAndWatch, SetData, pack_multi
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, SUPERUSER
+from quorate.services.zookeeper.store.tree import EPHEMERAL, ZnodeTree
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -52,3 +55,12 @@ def test_acls_count_towards_the_quota() -> None:
             assert (await raw.call(2, Op.CREATE, Create(b"/more", b"").encode()))[0] == ErrorCode.QUOTA_EXCEEDED
 
     on_simulated_loop(work)
+
+
+def test_deleted_children_leave_no_memory_that_the_quota_does_not_count() -> None:
+    tree = ZnodeTree()
+    for number in range(1_000):
+        tree.create(b"/%d" % number, bytes(4), OPEN_ACL, EPHEMERAL, 7, 1, 0, False, SUPERUSER)
+    for number in range(1, 1_000):
+        tree.delete(b"/%d" % number, -1, 2, SUPERUSER)
+    assert sys.getsizeof(tree.root.children) < 1_000 and sys.getsizeof(tree.ephemerals[7]) < 1_000

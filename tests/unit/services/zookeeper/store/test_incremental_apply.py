@@ -128,7 +128,7 @@ def test_session_expiry_deletes_ephemerals_incrementally() -> None:
     assert sorted(deleted) == sorted(b"/%d" % number for number in range(ZNODE_COUNT))
     assert results[0][3][-1] == commands.session_event(commands.SESSION_ENDED, SESSION)
     assert writer.store.tree.node_count == 4 and not writer.store.sessions
-    assert writer.store.tree.acl_bytes == ZooKeeperStore().tree.acl_bytes
+    assert writer.store.tree.metadata_bytes == ZooKeeperStore().tree.metadata_bytes
 
 
 def test_commands_wait_for_long_command_and_results_stay_in_order() -> None:

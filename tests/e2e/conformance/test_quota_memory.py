@@ -1,0 +1,51 @@
+"""Checks that the data of every service needs less than twice the memory that its quota allows.
+
+Each case starts a node, because a process rarely returns freed memory. `pytest -rP` prints the measured ratios.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from quorate.node.host.memory_limit import MEMORY_PER_QUOTA_BYTE
+from quorate.services.registry import SERVICES
+from tests.support.conformance.driver import Refused, StartDriver
+from tests.support.conformance.drivers import quota_settings
+from tests.support.conformance.shapes import COMMON_SHAPES, SHAPES
+
+pytestmark = pytest.mark.processes
+
+QUOTA_BYTES = 8 << 20
+LARGE_QUOTA_BYTES = 48 << 20
+"""The quota for long keys and large values. They fill a small one so fast that constant buffers would dominate."""
+WARM_UP_BATCHES = 3
+MAX_BATCHES = {"large-results": 1_500}
+"""Results expire, so a slow machine may never fill the quota with them."""
+QUICK_SHAPES = ("tiny-entries", "long-ephemerals", "tasks", "http-checks")
+CASES = [
+    pytest.param(service, shape, marks=() if shape in QUICK_SHAPES else pytest.mark.soak)
+    for service in SERVICES
+    for shape in (*COMMON_SHAPES, *SHAPES.get(service, ()))
+]
+
+
+@pytest.mark.parametrize(("service", "shape"), CASES)
+def test_full_quota_needs_less_than_twice_as_much_memory(start_driver: StartDriver, service: str, shape: str) -> None:
+    quota_bytes = LARGE_QUOTA_BYTES if shape.startswith(("long", "large")) else QUOTA_BYTES
+    driver = start_driver(quota_settings(quota_bytes))
+    client, write = driver.connect(driver.root), {**COMMON_SHAPES, **SHAPES.get(service, {})}[shape]
+    for batch in range(WARM_UP_BATCHES):
+        write(client, batch)
+    idle_bytes = driver.node.resident_bytes()
+    with suppress(Refused):
+        for batch in range(WARM_UP_BATCHES, MAX_BATCHES.get(shape, 100_000)):
+            write(client, batch)
+            if driver.node.resident_bytes() - idle_bytes > 2 * MEMORY_PER_QUOTA_BYTE * quota_bytes:
+                break
+    ratio = (driver.node.resident_bytes() - idle_bytes) / quota_bytes
+    print(f"{service} {shape}: {ratio:.2f} bytes of memory per byte of quota, after {batch} batches")
+    assert ratio < MEMORY_PER_QUOTA_BYTE
+    if "results" not in shape:  # These may take only a part of the quota, or expire meanwhile.
+        assert driver.node.get_json("/status")["quotas"][service]["used_bytes"] > 0.7 * quota_bytes
