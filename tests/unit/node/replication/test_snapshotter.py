@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.net.http1.messages import Response, StreamingResponse
+from quorate.node.admin import operations
 from quorate.node.node import Node
+from quorate.storage.backup import inspect
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotWriter
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
@@ -97,25 +101,45 @@ def test_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -> 
     cluster.close()
 
 
-def test_backup_fails_immediately_if_the_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression test: the backup used to retry 50 times per second for ten minutes, and logged every attempt."""
-    cluster = ZooKeeperCluster(1)
+def test_backup_is_streamed_from_the_leader_if_no_snapshot_fits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = ZooKeeperCluster(3)
     leader = cluster.start_all()
     cluster.pass_time(2)
     write_some(cluster, leader, "a")
+    follower = next(node for number, node in cluster.nodes.items() if number != leader)
     attempts = []
 
     def raise_disk_full(self: SnapshotWriter, *arguments: object) -> None:
         attempts.append(arguments)
         raise DiskFullError("no room")
 
+    async def back_up() -> None:
+        response = await follower.operations.backup(None)
+        assert isinstance(response, StreamingResponse)
+        (tmp_path / "backup").write_bytes(b"".join([chunk async for chunk in response.chunks]))
+
+    monkeypatch.setattr(SnapshotWriter, "__init__", raise_disk_full)
+    cluster.run(back_up())
+    indexes = {group.group: group.index for group in inspect(tmp_path / "backup").groups}
+    assert indexes == {group.group_id: group.applied_index for group in cluster.nodes[leader].groups()}
+    assert len(attempts) <= 3, "a node must remember that its disk is full"
+    write_some(cluster, leader, "b")
+    cluster.close()
+
+
+def test_backup_whose_snapshot_times_out_gets_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = ZooKeeperCluster(1)
+    leader = cluster.start_all()
+    cluster.pass_time(2)
+
     async def back_up() -> Response | StreamingResponse:
         return await cluster.nodes[leader].operations.backup(None)
 
-    monkeypatch.setattr(SnapshotWriter, "__init__", raise_disk_full)
+    monkeypatch.setattr(operations, "SNAPSHOT_TIMEOUT_S", 0)
     response = cluster.run(back_up())
-    assert isinstance(response, Response) and b"no room" in response.body
-    assert len(attempts) == 1
+    assert isinstance(response, Response) and response.status == 503 and b"were not complete" in response.body
     cluster.close()
 
 

@@ -3,7 +3,7 @@
 import { request } from "./node.js";
 import { scheduleRender, localReport, services, shardedRouter, state } from "./state.js";
 
-const cache = new Map(); // view and service -> { appliedIndex, data, isLoading }
+const cache = new Map(); // view and service -> { appliedIndex, data, isLoading, failedAt }
 
 /** Return { service: data } from the cache, and refresh stale entries in the background. */
 export function fetchView(view, names = services(), right = "look") {
@@ -12,13 +12,14 @@ export function fetchView(view, names = services(), right = "look") {
     // This node does not see every write of a sharded service, so its views are refreshed with each report.
     const appliedIndex = shardedRouter(localReport(), service) ? state.at : localReport().groups.find((group) => group.service === service).applied_index;
     const key = `${view} ${service}`;
-    const entry = cache.get(key) ?? { appliedIndex: -1, data: null, isLoading: false };
+    const entry = cache.get(key) ?? { appliedIndex: -1, data: null, isLoading: false, failedAt: -1 };
     cache.set(key, entry);
-    if (appliedIndex !== entry.appliedIndex && !entry.isLoading) {
+    // A failed request is repeated only after the next report, because every render would otherwise send another.
+    if (appliedIndex !== entry.appliedIndex && !entry.isLoading && entry.failedAt !== state.at) {
       entry.isLoading = true;
       request(`/-/data?${new URLSearchParams({ service, view })}`, { right })
         .then((data) => Object.assign(entry, { data, appliedIndex }))
-        .catch(() => {})
+        .catch(() => Object.assign(entry, { failedAt: state.at }))
         .finally(() => {
           entry.isLoading = false;
           scheduleRender();
