@@ -141,6 +141,8 @@ def test_udp_and_tcp_are_served_after_floods(service: DnsService) -> None:
         for _ in range(MAX_PENDING_DATAGRAMS + 10):
             server.on_datagram(b"junk", Route(("127.0.0.1", 9), []))
         assert server.dropped_count == 10
+        server.on_datagram(b"junk", Route(("127.0.0.2", 9), []))
+        assert server.query_count == MAX_PENDING_DATAGRAMS + 1, "another host takes the place of a datagram"
         idle = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(MAX_CONNECTIONS)]
         query = dns.message.make_query("web.service.consul", "A")
         for send in (dns.asyncquery.tcp, dns.asyncquery.udp):

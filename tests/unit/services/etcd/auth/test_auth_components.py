@@ -273,7 +273,7 @@ def test_password_checks_run_off_loop_round_robin_and_are_cached(monkeypatch: py
         done: list[tuple[str, bool]] = []
         all_done = asyncio.Event()
         busy_client, quiet_client = RecordedCall(), RecordedCall()
-        busy_client.peer, quiet_client.peer = "many", "one"
+        busy_client.peer, quiet_client.peer = "many:1", "one:1"
 
         def make_callback(label: str) -> Callable[[bool], None]:
             def on_checked(is_valid: bool) -> None:
@@ -288,6 +288,12 @@ def test_password_checks_run_off_loop_round_robin_and_are_cached(monkeypatch: py
                 hasher.check(f"wrong {number}", password_hash, busy_client, make_callback("many"))
         before = len(done)
         assert not before, "no check may run on the event loop"
+        for peer in ("many:2", "other:1"):
+            later_client = RecordedCall()
+            later_client.peer = peer
+            hasher.check("right", password_hash, later_client, lambda is_valid: None)
+        assert busy_client.failure == EtcdError.TOO_MANY_REQUESTS.value, "other connections replace its checks"
+        busy_client.failure = None
         hasher.stop()
         hasher = PasswordHasher(4, Random(1))
         for number in range(5):

@@ -6,6 +6,7 @@ Large responses are built incrementally, and other resources have limits.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -31,6 +32,7 @@ from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
 from quorate.services.zookeeper.server.handlers import MAX_MULTI_READ_OPERATIONS
 from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
+from tests.support.zookeeper import frontend_cluster
 from tests.support.zookeeper.frontend_cluster import Cluster, Node, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -242,6 +244,30 @@ def test_sessions_are_limited_and_expire_in_batches() -> None:
             assert cluster.applied_index == batches + -(-300 // MAX_EXPIRIES_PER_TICK)
             assert not node.store.sessions
             await RawClient.open(cluster.endpoints[0])
+
+    on_simulated_loop(scenario)
+
+
+def test_new_session_replaces_an_abandoned_one_that_holds_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frontend_cluster, "SETTINGS", replace(frontend_cluster.SETTINGS, super_digest="super:x"))
+
+    async def scenario() -> None:
+        async with Cluster(max_connections=3) as cluster:
+            sessions = []
+            for number in range(6):
+                raw = await RawClient.open(cluster.endpoints[0], timeout_ms=40_000)
+                if number == 0:
+                    raw.send_create(1, b"/lock", flags=1)
+                    await raw.reply()
+                sessions.append(raw.session)
+                if number == 1:
+                    connected = raw
+                else:
+                    raw.writer.transport.abort()
+                await asyncio.sleep(1)
+            new = await RawClient.open(cluster.endpoints[0])
+            assert list(cluster.nodes[1].store.sessions) == [*sessions[:2], *sessions[3:], new.session]
+            assert await connected.is_silent()
 
     on_simulated_loop(scenario)
 
