@@ -118,8 +118,9 @@ class _IncomingConnection(FramedConnection):
             self.listener.adopt(hello.node, self)
         # A callback for the loss of the previous connection may have closed this one.
         if self.transport is not None:
-            self._check_idle()
             self.transport.write(FrameEncoder().encode(reply))
+            # This comes last, because it closes the connection if the handshake has waited long for the disk.
+            self._check_idle()
 
     def _reply_and_close(self, reply: NodeInfo | HelloReject | None) -> None:
         """Send `reply`, if there is one, and close the connection."""
