@@ -26,7 +26,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "hung_node_stays_connected",
-        "A group that cannot commit has no leader: a node with a hung disk keeps exchanging heartbeats",
+        "Clients leave a node that cannot commit: a node with a hung disk keeps exchanging heartbeats",
         (Change("quorate.node.node", "self.peer_status.disconnect_all()", "pass"),),
     ),
     Mutant(

@@ -47,6 +47,15 @@ def test_idle_leader_notices_its_hung_disk(nodes: int) -> None:
     assert not harness.violations
 
 
+def test_cluster_forms_after_a_disk_has_hung_during_a_handshake() -> None:
+    harness = FaultHarness()
+    harness.inject("crash", "0,2", for_s=3)
+    harness.advance(2.9)
+    harness.inject("hung-disk", "1", for_s=12)
+    harness.advance(13)
+    harness.wait_for_leader()
+
+
 def test_slow_disk_is_not_hung() -> None:
     harness = start()
     follower = harness.follower()

@@ -48,6 +48,7 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("members", Result.FAIL, lambda c: c.group(0, group=0).update(role="candidate")),
         ("members", Result.FAIL, lambda c: c.statuses[2]["members"][0].update(connected=False)),
         ("members", Result.FAIL, lambda c: c.set_member(2, resyncing=True)),
+        ("members", Result.FAIL, lambda c: c.statuses[2].update(disk_hung=True)),
         ("members", Result.WARN, lambda c: c.statuses[0]["membership"].update(pending_groups={"1": 0})),
         ("configuration", Result.FAIL, lambda c: configure(c, etcd={"max_txn_ops": 1})),
         ("configuration", Result.WARN, lambda c: configure(c, etcd={"quota_bytes": 1 << 20})),
@@ -128,3 +129,44 @@ def test_quota_fails_the_members_check_only_once_it_is_reached() -> None:
     assert problems(cluster) == {}
     set_quota(cluster, used_mib=256, limit_mib=256)
     assert problems(cluster) == {"members": Result.FAIL, "memory": Result.WARN}
+
+
+def members_advice(cluster: FakeCluster) -> str:
+    [members, *_] = run_checks(cluster.survey(), {}, now_s=0)
+    return "\n".join(finding.advice for finding in members.findings)
+
+
+@pytest.mark.parametrize(
+    ("size", "wiped", "stopped", "advice"),
+    [
+        (3, [1, 2], [], "run `quorate recover` on node 0"),
+        (5, [2, 3, 4], [1], "run `quorate recover` on one of nodes 0, 1"),
+        (3, [2], [1], "start or reconnect node 1"),
+        (5, [3, 4], [2], "start or reconnect node 2"),
+        (3, [0, 1, 2], [], "quorate snapshot restore"),
+        (3, [0, 1], [2], "check the node's process"),
+    ],
+)
+def test_recovery_is_advised_only_if_no_quorum_can_have_its_data(
+    size: int, wiped: list[int], stopped: list[int], advice: str
+) -> None:
+    cluster = FakeCluster(size)
+    for status in cluster.statuses.values():
+        for group in status["groups"]:
+            group.update(role="candidate", leader=None)
+    for node in wiped:
+        cluster.statuses[node].update(state="joining", groups=[])
+    for node in stopped:
+        del cluster.statuses[node]
+    found = members_advice(cluster)
+    assert advice in found
+    assert all((command in found) == (command in advice) for command in ("quorate recover", "snapshot restore"))
+
+
+@pytest.mark.parametrize(
+    ("size", "is_recovered", "warns"), [(1, True, True), (2, True, True), (3, True, False), (1, False, False)]
+)
+def test_recovered_cluster_needs_three_voters(size: int, is_recovered: bool, warns: bool) -> None:
+    cluster = FakeCluster(size)
+    cluster.statuses[0].update(recovered=is_recovered)
+    assert problems(cluster) == ({"members": Result.WARN} if warns else {})

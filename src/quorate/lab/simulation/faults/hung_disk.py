@@ -37,7 +37,10 @@ class HungDisk(Fault):
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         slow_s = random.choice([0.0, 1.0, 1.0])
-        return [context.random_injection(random, self.name, (12.5, 16.0), context.random_victims(random), slow_s)]
+        # Unlike "majority", a pair may consist of followers.
+        pair = ",".join(map(str, random.sample(range(context.nodes), min(2, context.nodes))))
+        target = pair if random.random() < 0.3 else context.random_victims(random)
+        return [context.random_injection(random, self.name, (12.5, 16.0), target, slow_s)]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
         nodes, simulation = world.target_nodes(injection), world.simulation
@@ -142,6 +145,9 @@ class _HungDiskCheck:
         if len(replicas) < len(groups) or any(g.replica.configuration() != configuration for g in replicas.values()):
             return None
         working = {node: group for node, group in replicas.items() if node not in self._hung}
+        for node in sorted(replicas.keys() - working.keys()) if len(replicas) > 1 else ():
+            if not _is_blocked(self._world, node) and replicas[node].leadership.leader is not None:
+                return f"node {node} reports a leader of group {group_id}, so its clients stay"
         if not configuration.quorum().is_quorum(working):
             misled = [node for node, group in working.items() if group.leadership.leader is not None]
             return f"nodes {misled} report a leader of group {group_id}, which cannot commit" if misled else None

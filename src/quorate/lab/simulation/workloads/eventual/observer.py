@@ -309,7 +309,8 @@ class ObservedReplica:
         host, disk = self._host, self._observer.world.cluster.disks[self.node_id]
         placement = [(slots, sorted(host.replicas(slots.shard))) for slots in host.shard_map().ranges]
         self._observer.note_placement(placement, now_s)
-        is_disk_faulty = disk.sync_s != SYNC_LATENCY_S or disk.capacity_bytes is not None or disk.failing_syncs
+        is_disk_slow = disk.sync_s != SYNC_LATENCY_S or disk.hung_until_s > 0
+        is_disk_faulty = is_disk_slow or disk.capacity_bytes is not None or disk.failing_syncs
         is_serving = host.is_open and not host.is_leaving() and not host.local_log.is_full()
         if is_disk_faulty or placement != self._placement or not is_serving:
             self._impaired_s = now_s
