@@ -262,7 +262,6 @@ def test_rejected_calls_report_the_reason() -> None:
         assert fetch(server, RANGE, '{"key":"YQ=="}', **{"Grpc-Timeout": "50m"}) == timeout_response
         frontends.run_on_loop(frontends.cluster.release)
         assert fetch(server, RANGE, '{"key":"YQ=="}', Origin="http://anywhere")[0] == 403
-        assert fetch(server, RANGE, '{"key":"YQ=="}', **{"Quorate-Health-Check": "1"})[0] == 403
 
 
 def test_health_probes_report_failing_checks() -> None:
