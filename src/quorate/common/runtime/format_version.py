@@ -16,8 +16,8 @@ import msgspec
 
 from quorate._version import __version__
 
-OLDEST: Final = 10
-NEWEST: Final = 10
+OLDEST: Final = 11
+NEWEST: Final = 11
 """Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
 
