@@ -33,13 +33,16 @@ def encode_value(value: Value) -> bytes:
 
     Raises:
         TypeError: The value is not bytes, text or JSON-serializable.
-        ValueError: It contains NaN or an infinity, which JSON cannot represent.
+        ValueError: It contains NaN or an infinity, which JSON cannot represent. A pydantic model is exempt, because it
+            must validate to an equal model.
     """
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=to_json_value).encode()
+    is_model = hasattr(value, "__pydantic_serializer__")
+    text = json.dumps(value, ensure_ascii=False, allow_nan=is_model, separators=(",", ":"), default=to_json_value)
+    return text.encode()
 
 
 def to_json_value(value: object) -> Any:

@@ -30,8 +30,10 @@ MAX_CONCURRENT_LISTS: Final = 2
 """This limit applies per consistency level, so that strong lists that wait for a leader do not block the others."""
 LIST_READ_BATCH_SIZE: Final = 50
 """The number of objects that a list reads in one event loop iteration, which takes about a millisecond."""
-MAX_PAGE_BYTES: Final = 4 << 20
-"""A page ends with the object that reaches this size. 1,000 objects could have a gigabyte."""
+MAX_PAGE_JSON_BYTES: Final = 8 << 20
+"""A page ends with the object that reaches this size as JSON. A listing of keys already ends at 4 MiB of stored state,
+but that state can grow before it is read, and its JSON can be much larger.
+"""
 LIST_TIME_FRACTION: Final = 0.95
 """The fraction of a list's remaining time that each step may use, so that its error can name the shard."""
 
@@ -113,14 +115,14 @@ class ListQuery:
     def next_batch(self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult]) -> Sequence[str]:
         """Return the keys to read next, given the results so far. There are none once the page is complete."""
         size_bytes = sum([len(state.value) for state in states])
-        return () if size_bytes >= MAX_PAGE_BYTES else keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
+        return () if size_bytes >= MAX_PAGE_JSON_BYTES else keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
 
     def encode_page(
         self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult], has_more: bool
     ) -> bytes:
         """Return the response body, given the results of reading the first keys."""
         sizes = [*accumulate([len(state.value) for state in states])]
-        count = min(len(states), bisect_left(sizes, MAX_PAGE_BYTES) + 1)
+        count = min(len(states), bisect_left(sizes, MAX_PAGE_JSON_BYTES) + 1)
         keys, states, has_more = keys[:count], states[:count], has_more or count < len(keys)
         objects = [
             {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
