@@ -249,7 +249,7 @@ class EtcdFrontend:
             self._authenticator.watch_denial,
         )
         methods = limit_txn_size(methods, self._options.max_txn_ops)
-        elections = LockElectionServer(methods).methods()
+        elections = LockElectionServer(methods, self._config.memory.for_use(WATCHES)).methods()
         methods = {
             **methods,
             **{path: StreamingMethod(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},

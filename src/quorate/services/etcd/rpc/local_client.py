@@ -14,23 +14,58 @@ from typing import Final
 
 from google.protobuf.message import Message
 
+from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.security.principal import Principal
 from quorate.net.grpc.api import Call, Method, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.pipeline.async_handlers import LOW_WATER_BYTES, M, RpcError
 
 WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
 MAX_RESPONSE_BYTES: Final = 32 << 20
 """Limit for a watch response that the server itself decodes, which blocks the event loop."""
+MAX_UNCHARGED_BYTES: Final = 1 << 10
+"""Messages up to this size are not charged, because the call and its watch cost more than they do."""
+COPIES_PER_MESSAGE: Final = 3
+"""A waiting call keeps its request and its last responses, and copies of the keys and values in them."""
+
+
+class MemoryReservation:
+    """Charges a waiting call to its connection, in proportion to the largest message that the call has handled.
+
+    One small Observe request holds a copy of the leader's value for as long as it is open, and a connection can have
+    thousands of them.
+    """
+
+    def __init__(self, budget: MemoryBudget, peer: str) -> None:
+        self._budget = budget
+        self._peer = peer
+        self._reserved_bytes = 0
+
+    def cover(self, message_bytes: int) -> bool:
+        """Grow the reservation to cover a message. Return False if the budget has no room for it."""
+        missing_bytes = COPIES_PER_MESSAGE * (message_bytes - MAX_UNCHARGED_BYTES) - self._reserved_bytes
+        if missing_bytes > 0:
+            if not self._budget.reserve(self._peer, missing_bytes):
+                return False
+            self._reserved_bytes += missing_bytes
+        return True
+
+    def release(self) -> None:
+        if self._reserved_bytes:
+            self._budget.release(self._peer, self._reserved_bytes)
+            self._reserved_bytes = 0
 
 
 class LocalClient:
     """Calls this node's etcd gRPC handlers in process, on behalf of a remote client and with its credentials."""
 
-    def __init__(self, methods: Mapping[str, Method], call: Call) -> None:
+    def __init__(self, methods: Mapping[str, Method], call: Call, memory: MemoryReservation | None = None) -> None:
+        """Create a client. A call that can wait indefinitely must pass `memory`, which is charged for its responses."""
         self._methods = methods
+        self._memory = memory
         self._caller = _LocalCall(call)  # copy the credentials now, because they are lost when the call ends
 
     async def call(self, path: str, request: Message, response_type: type[M]) -> M:
@@ -40,6 +75,8 @@ class LocalClient:
         outcome = await call.outcome
         if isinstance(outcome, str):
             raise RpcError(Code.UNKNOWN, outcome)
+        if self._memory is not None and not self._memory.cover(len(outcome)):
+            raise RpcError.from_etcd_error(EtcdError.TOO_MANY_REQUESTS)
         return response_type.FromString(outcome)
 
     def call_nowait(self, path: str, request: Message) -> None:
@@ -51,22 +88,19 @@ class LocalClient:
         assert isinstance(method, UnaryMethod)
         method.handle(call, request.SerializeToString())
 
-    def watch(self, key: bytes, range_end: bytes, start_revision: int) -> LocalWatch:
-        """Watch a range from `start_revision`, or one key if `range_end` is empty. The caller must close the watch."""
+    def watch(self, request: pb.WatchCreateRequest) -> LocalWatch:
+        """Start a watch, which the caller must close."""
         method = self._methods[WATCH_PATH]
-        assert isinstance(method, StreamingMethod)
-        return LocalWatch(method, _StreamingCall(self._caller), key, range_end, start_revision)
+        assert isinstance(method, StreamingMethod) and self._memory is not None
+        return LocalWatch(method, _StreamingCall(self._caller, self._memory), request)
 
 
 class LocalWatch:
     """An in-process watch through which the server waits for changes to keys. It must be closed after use."""
 
-    def __init__(
-        self, method: StreamingMethod, call: _StreamingCall, key: bytes, range_end: bytes, start_revision: int
-    ) -> None:
+    def __init__(self, method: StreamingMethod, call: _StreamingCall, create: pb.WatchCreateRequest) -> None:
         self._call = call
         self._handler = method.open(call)
-        create = pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=start_revision)
         self._handler.on_message(pb.WatchRequest(create_request=create).SerializeToString())
 
     async def next_response(self) -> pb.WatchResponse | None:
@@ -84,7 +118,7 @@ class LocalWatch:
                 return response
 
     def close(self) -> None:
-        self._call.is_done = True
+        self._call.close()
         self._handler.on_close()
 
 
@@ -153,8 +187,9 @@ class _UnaryCall(_LocalCall):
 class _StreamingCall(_LocalCall):
     """An in-process streaming call that buffers its responses until they are read."""
 
-    def __init__(self, caller: Call) -> None:
+    def __init__(self, caller: Call, memory: MemoryReservation) -> None:
         super().__init__(caller)
+        self._memory = memory
         self._messages: deque[bytes] = deque()
         self._unsent_bytes = 0
         self.must_notify_writable = False
@@ -174,15 +209,24 @@ class _StreamingCall(_LocalCall):
         return message
 
     def send(self, message: bytes) -> None:
-        if not self.is_done:
+        if self.is_done:
+            return
+        if self._memory.cover(self._unsent_bytes + len(message)):
             self._messages.append(message)
             self._unsent_bytes += len(message)
             self._wake()
+        else:
+            self.fail(*EtcdError.TOO_MANY_REQUESTS.value)
 
     def fail(self, code: Code, message: str) -> None:
         self.is_done = True
         self._error = message
         self._wake()
+
+    def close(self) -> None:
+        """End the call and drop its unread messages, because the interceptors keep ended calls for a while."""
+        self.is_done = True
+        self._messages.clear()
 
     def _wake(self) -> None:
         if self._wakeup is not None and not self._wakeup.done():

@@ -12,14 +12,19 @@ fails here, whereas etcd reports that it won.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
+from google.protobuf.message import Message
+
+from quorate.common.runtime.memory import MemoryBudget
 from quorate.net.grpc.api import Call, Method, StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from quorate.net.wire.etcd.errors import EtcdError
 from quorate.services.etcd.pipeline.async_handlers import AsyncCall, RpcError, async_handler
-from quorate.services.etcd.rpc.local_client import LocalClient
+from quorate.services.etcd.rpc.local_client import LocalClient, MemoryReservation
 
 RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 DELETE_RANGE_PATH: Final = "/etcdserverpb.KV/DeleteRange"
@@ -45,9 +50,13 @@ class Claim(NamedTuple):
 class LockElectionServer:
     """Serves etcd's Lock and Election RPCs, built on this node's KV, Watch and Lease handlers."""
 
-    def __init__(self, methods: Mapping[str, Method]) -> None:
-        """Create the server. `methods` must contain the KV, Watch and Lease handlers by gRPC path."""
+    def __init__(self, methods: Mapping[str, Method], memory: MemoryBudget) -> None:
+        """Create the server.
+
+        `methods` must contain the KV, Watch and Lease handlers by gRPC path. Calls that wait are charged to `memory`.
+        """
         self._base_methods = methods
+        self._memory = memory
 
     def methods(self) -> Mapping[str, Callable[[Call], StreamHandler]]:
         lock, election = "/v3lockpb.Lock/", "/v3electionpb.Election/"
@@ -61,17 +70,28 @@ class LockElectionServer:
             f"{election}Resign": async_handler(pb.ResignRequest, self._resign),
         }
 
+    @contextmanager
+    def _waiting_client(self, stream: AsyncCall, request: Message) -> Iterator[LocalClient]:
+        """Yield the client for a call that can wait indefinitely. Raises `RpcError` if there is no memory for it."""
+        memory = MemoryReservation(self._memory, stream.call.peer)
+        if not memory.cover(request.ByteSize()):
+            raise RpcError.from_etcd_error(EtcdError.TOO_MANY_REQUESTS)
+        try:
+            yield LocalClient(self._base_methods, stream.call, memory)
+        finally:
+            memory.release()
+
     # --- Lock --------------------------------------------------------------------------------
 
     async def _lock(self, stream: AsyncCall, request: pb.LockRequest) -> pb.LockResponse:
-        local_client = LocalClient(self._base_methods, stream.call)
-        lease = await _ensure_lease(local_client, request.lease)
-        claim, _, header = await _create_claim(local_client, request.name, lease, b"")
-        try:
-            header = await _wait_until_first(local_client, claim, header, SESSION_EXPIRED)
-        except BaseException:
-            local_client.call_nowait(DELETE_RANGE_PATH, pb.DeleteRangeRequest(key=claim.key))
-            raise
+        with self._waiting_client(stream, request) as local_client:
+            lease = await _ensure_lease(local_client, request.lease)
+            claim, _, header = await _create_claim(local_client, request.name, lease, b"")
+            try:
+                header = await _wait_until_first(local_client, claim, header, SESSION_EXPIRED)
+            except BaseException:
+                local_client.call_nowait(DELETE_RANGE_PATH, pb.DeleteRangeRequest(key=claim.key))
+                raise
         return pb.LockResponse(header=header, key=claim.key)
 
     async def _unlock(self, stream: AsyncCall, request: pb.UnlockRequest) -> pb.UnlockResponse:
@@ -84,16 +104,16 @@ class LockElectionServer:
     # --- Election ----------------------------------------------------------------------------
 
     async def _campaign(self, stream: AsyncCall, request: pb.CampaignRequest) -> pb.CampaignResponse:
-        local_client = LocalClient(self._base_methods, stream.call)
-        lease = await _ensure_lease(local_client, request.lease)
-        claim, value, header = await _create_claim(local_client, request.name, lease, request.value)
-        try:
-            if value != request.value:
-                await _update_claim(local_client, claim.key, claim.revision, request.value, lease)
-            await _wait_until_first(local_client, claim, header, NOT_LEADER)
-        except BaseException:
-            local_client.call_nowait(TXN_PATH, _resign_request(claim.key, claim.revision))
-            raise
+        with self._waiting_client(stream, request) as local_client:
+            lease = await _ensure_lease(local_client, request.lease)
+            claim, value, header = await _create_claim(local_client, request.name, lease, request.value)
+            try:
+                if value != request.value:
+                    await _update_claim(local_client, claim.key, claim.revision, request.value, lease)
+                await _wait_until_first(local_client, claim, header, NOT_LEADER)
+            except BaseException:
+                local_client.call_nowait(TXN_PATH, _resign_request(claim.key, claim.revision))
+                raise
         leader = pb.LeaderKey(name=request.name, key=claim.key, rev=claim.revision, lease=lease)
         return pb.CampaignResponse(header=header, leader=leader)
 
@@ -125,21 +145,22 @@ class LockElectionServer:
 
     async def _observe(self, stream: AsyncCall, request: pb.LeaderRequest) -> None:
         """Stream every value of each successive leader, until the client ends the call."""
-        local_client, prefix = LocalClient(self._base_methods, stream.call), _prefix(request.name)
-        while True:
-            range_response = await local_client.call(RANGE_PATH, _oldest_claim_request(prefix), pb.RangeResponse)
-            if range_response.kvs:
-                response = pb.LeaderResponse(header=range_response.header, kv=range_response.kvs[0])
-            else:
-                event = await _next_event(
-                    local_client, prefix, _prefix_end(prefix), range_response.header, pb.Event.PUT
-                )
-                if event is None:
-                    continue
-                response = pb.LeaderResponse(header=range_response.header, kv=event.kv)
-                response.header.revision = event.kv.mod_revision
-            await stream.send(response)
-            await _stream_leader_updates(stream, local_client, response)
+        prefix = _prefix(request.name)
+        with self._waiting_client(stream, request) as local_client:
+            while True:
+                range_response = await local_client.call(RANGE_PATH, _oldest_claim_request(prefix), pb.RangeResponse)
+                if range_response.kvs:
+                    response = pb.LeaderResponse(header=range_response.header, kv=range_response.kvs[0])
+                else:
+                    event = await _next_event(
+                        local_client, prefix, _prefix_end(prefix), range_response.header, pb.Event.PUT
+                    )
+                    if event is None:
+                        continue
+                    response = pb.LeaderResponse(header=range_response.header, kv=event.kv)
+                    response.header.revision = event.kv.mod_revision
+                await stream.send(response)
+                await _stream_leader_updates(stream, local_client, response)
 
 
 # --- helpers ---------------------------------------------------------------------------------
@@ -190,12 +211,13 @@ async def _wait_until_first(
         sort_target=pb.RangeRequest.CREATE,
         sort_order=pb.RangeRequest.DESCEND,
         limit=1,
+        keys_only=True,
     )
     # Read both in one transaction, because the claim must still exist at the revision where it has no predecessor.
     request = pb.TxnRequest(
         success=[
             pb.RequestOp(request_range=predecessor_range),
-            pb.RequestOp(request_range=pb.RangeRequest(key=claim.key)),
+            pb.RequestOp(request_range=pb.RangeRequest(key=claim.key, keys_only=True)),
         ]
     )
     while True:
@@ -212,20 +234,20 @@ async def _next_event(
     local_client: LocalClient, key: bytes, range_end: bytes, header: pb.ResponseHeader, event_type: pb.Event.EventType
 ) -> pb.Event | None:
     """Return the first event of `event_type` after the revision of `header`, or None if that revision was compacted."""
-    watch = local_client.watch(key, range_end, header.revision + 1)
+    other_type = pb.WatchCreateRequest.NOPUT if event_type == pb.Event.DELETE else pb.WatchCreateRequest.NODELETE
+    watch = local_client.watch(
+        pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=header.revision + 1, filters=[other_type])
+    )
     try:
-        while (response := await watch.next_response()) is not None:
-            for event in response.events:
-                if event.type == event_type:
-                    return event
-        return None
+        response = await watch.next_response()
+        return None if response is None else response.events[0]
     finally:
         watch.close()
 
 
 async def _stream_leader_updates(stream: AsyncCall, local_client: LocalClient, current: pb.LeaderResponse) -> None:
     """Stream the updates of the current leader's key, until it is deleted or the watch is compacted."""
-    watch = local_client.watch(current.kv.key, b"", current.header.revision + 1)
+    watch = local_client.watch(pb.WatchCreateRequest(key=current.kv.key, start_revision=current.header.revision + 1))
     try:
         while (response := await watch.next_response()) is not None:
             for event in response.events:

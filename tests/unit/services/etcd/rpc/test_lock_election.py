@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
+from quorate.common.runtime.memory import WATCHES, MemoryBudget
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.rpc import lock_election
 from quorate.services.etcd.rpc.local_client import LocalClient
@@ -144,6 +145,37 @@ def test_observer_receives_every_leader_and_proclamation(frontends: ClusterHarne
         error_status(lambda: frontends.call(PROCLAIM, pb.ProclaimRequest(leader=first), pb.ProclaimResponse))[1]
         == "election: not leader"
     )
+
+
+def test_waiting_calls_are_charged_for_the_values_that_they_hold() -> None:
+    """Regression test: each small Observe request held two copies of the leader's value, outside any budget."""
+    memory, value = MemoryBudget(), b"x" * 100_000
+    watches = memory.for_use(WATCHES)
+    watches.connection_limit_bytes = 4 * len(value)  # This is enough for one call.
+    with running_frontends(2, memory=memory) as frontends:
+        leader = campaign(frontends, b"small").result().leader
+        observers: list[Any] = [observe(frontends), observe(frontends)]
+        assert [next(observer).kv.value for observer in observers] == [b"small", b"small"]
+        frontends.call(PROCLAIM, pb.ProclaimRequest(leader=leader, value=value), pb.ProclaimResponse)
+        outcomes = []
+        for observer in observers:
+            try:
+                outcomes.append(str(len(next(observer).kv.value)))
+            except grpc.RpcError as error:
+                outcomes.append(error.details() or "")
+        assert sorted(outcomes) == [str(len(value)), "etcdserver: too many requests"]
+        assert "too many requests" in error_status(lambda: next(observe(frontends)))[1]
+        assert "too many requests" in error_status(campaign(frontends, 2 * value).result)[1]
+
+        # A candidate is not charged for its predecessor's values.
+        second = campaign(frontends, b"small")
+        eventually(lambda: len(keys(frontends, b"chair/")) == 2, "the second candidate waits")
+        for observer in observers:
+            observer.cancel()
+        frontends.call(PROCLAIM, pb.ProclaimRequest(leader=leader, value=2 * value), pb.ProclaimResponse)
+        frontends.call(RESIGN, pb.ResignRequest(leader=leader), pb.ResignResponse)
+        second.result()
+        eventually(lambda: not watches.used_bytes, "the memory is released")
 
 
 def post(frontends: ClusterHarness, path: str, **fields: object) -> http.client.HTTPConnection:

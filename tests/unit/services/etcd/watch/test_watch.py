@@ -14,7 +14,7 @@ from quorate.net.grpc.api import StreamingMethod
 from quorate.net.grpc.status import Code
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.pipeline.async_handlers import RpcError
-from quorate.services.etcd.rpc.local_client import WATCH_PATH, LocalClient
+from quorate.services.etcd.rpc.local_client import WATCH_PATH, LocalClient, MemoryReservation
 from quorate.services.etcd.watch import bulk_fanout
 from quorate.services.etcd.watch.manager import STREAM_OVERHEAD_BYTES
 from quorate.services.etcd.watch.watcher_group import Watcher
@@ -361,8 +361,9 @@ def test_local_client_watch_raises_when_memory_quota_is_exceeded(harness: WatchH
     harness.apply(put(b"a"), put(b"a"), compact(3))
 
     async def follow(start_revision: int) -> None:
-        local_client = LocalClient({WATCH_PATH: StreamingMethod(harness.manager.open)}, RecordedCall())
-        watch = local_client.watch(b"a", b"", start_revision)
+        memory = MemoryReservation(harness.memory, "")
+        local_client = LocalClient({WATCH_PATH: StreamingMethod(harness.manager.open)}, RecordedCall(), memory)
+        watch = local_client.watch(pb.WatchCreateRequest(key=b"a", start_revision=start_revision))
         assert await watch.next_response() is None
         watch.close()
 
