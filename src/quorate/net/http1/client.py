@@ -168,7 +168,7 @@ class HttpConnection:
         request_line = f"{method} {path} HTTP/1.1"
         if len(body) <= READ_BYTES:
             self.writer.write(encode_head(request_line, fields) + body)
-            data = await self._reader.read(READ_BYTES)
+            data = await self._read()
         else:
             self.writer.write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
             data = await self._send_body_after_continue(body)
@@ -180,11 +180,14 @@ class HttpConnection:
             self.is_reusable = response.headers.get("connection", "").lower() != "close"
             return response
         # h11 can only parse the response if it has seen the request.
-        parser = h11.Connection(h11.CLIENT)
+        parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=READ_BYTES)
         for event in (h11.Request(method=method, target=path, headers=fields), h11.Data(data=body), h11.EndOfMessage()):
             parser.send(event)
         parser.receive_data(data)
         return await self._read_response(parser, on_data)
+
+    async def _read(self) -> bytes:
+        return await self._reader.read(READ_BYTES)
 
     async def _send_body_after_continue(self, body: bytes) -> bytes:
         """Send `body` unless the server rejects it first, and return the first bytes of the final response.
@@ -196,19 +199,19 @@ class HttpConnection:
         with contextlib.suppress(TimeoutError):  # Not every server supports `Expect`.
             async with asyncio.timeout(CONTINUE_TIMEOUT_S):
                 while b"\r\n\r\n" not in data and not self._reader.at_eof():
-                    data += await self._reader.read(READ_BYTES)
+                    data += await self._read()
         head, _, rest = data.partition(b"\r\n\r\n")
         if head and not head.startswith(b"HTTP/1.1 100"):
             return data
         self.writer.write(body)
-        return rest or await self._reader.read(READ_BYTES)
+        return rest or await self._read()
 
     async def _read_response(self, parser: h11.Connection, on_data: Callable[[bytes], object] | None) -> ClientResponse:
         status, headers, body = 0, {}, bytearray()
         while True:
             event = parser.next_event()
             if event is h11.NEED_DATA:
-                parser.receive_data(await self._reader.read(READ_BYTES))
+                parser.receive_data(await self._read())
             elif isinstance(event, h11.Response):
                 status = event.status_code
                 headers = {name.decode("ascii"): value.decode("latin-1") for name, value in event.headers}

@@ -11,7 +11,7 @@ import pytest
 
 from quorate.common.security.outbound_policy import AllowList, OutboundPolicy
 from quorate.services.consul.agent import prober
-from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, Pace, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
 from tests.support.consul_cluster import Cluster
 
@@ -22,6 +22,9 @@ RESPONSES = {
     b"/loop": b"HTTP/1.1 302 Moved\r\nlocation: /loop\r\ncontent-length: 0\r\n\r\n",
     b"/away": b"HTTP/1.1 302 Moved\r\nlocation: http://169.254.169.254/\r\ncontent-length: 0\r\n\r\n",
     b"/endless": b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 20_000,
+    b"/interim": b"HTTP/1.1 102 Processing\r\n\r\n" * 11_000,
+    b"/chunks": b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 5_000,
+    b"/fields": b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n" + b"a: b\r\n" * 5_000 + b"\r\n",
     b"/upgrade": b"HTTP/1.1 101 Switching\r\nupgrade: other\r\n\r\n",
     b"/garbage": b"\0\1\2\r\n\r\n",
     b"/silent": b"",
@@ -40,13 +43,19 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         writer.close()
 
 
-def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10, **options: Any) -> Outcome:
+async def no_pace(work: int) -> None:
+    pass
+
+
+def probe(
+    path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10, pace: Pace = no_pace, **options: Any
+) -> Outcome:
     async def run() -> Outcome | None:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             address = f"localhost:{server.sockets[0].getsockname()[1]}"
             target = TcpProbe(address) if path is None else HttpProbe(f"http://me:secret@{address}{path}", **options)
             policy = OutboundPolicy(allow_list=(allowed,), allow_list_setting="the list", trusts_listed_names=True)
-            return await run_probe(target, timeout_s, Resolver(lambda: policy))
+            return await run_probe(target, timeout_s, Resolver(lambda: policy), pace)
 
     outcome = asyncio.run(run())
     assert outcome is not None and "secret" not in outcome.output
@@ -71,6 +80,9 @@ def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10,
         ("/away", {}, "critical", "169.254.169.254 is not in the list"),
         ("/away", {"allowed": "0.0.0.0/0"}, "critical", "169.254.169.254:80 is an address for cloud metadata"),
         ("/endless", {}, "passing", "xxx"),
+        ("/interim", {}, "critical", "bytes besides its body"),
+        ("/chunks", {}, "passing", "xxx"),
+        ("/fields", {}, "passing", "200 OK"),
         ("/upgrade", {"headers": {"Upgrade": ["other"]}}, "critical", "another protocol"),
         ("/garbage", {}, "critical", "GET http://localhost"),
         ("/silent", {"timeout_s": 0.05}, "critical", "timeout"),
@@ -82,6 +94,29 @@ def test_outcome(path: str | None, options: dict[str, Any], status: str, text: s
     assert len(outcome.output) < MAX_OUTPUT_BYTES + 100
 
 
+@pytest.mark.parametrize(
+    ("path", "header_count", "min_turns"),
+    [("/interim", 0, 30), ("/chunks", 0, 3), ("/fields", 0, 3), ("/busy", 200, 2), ("/busy", 5, 0)],
+)
+def test_expensive_exchange_waits_for_the_scheduler(path: str, header_count: int, min_turns: int) -> None:
+    """Regression test: a target that answered 40 probes together blocked the event loop for seconds."""
+    turns = []
+
+    async def pace(work: int) -> None:
+        turns.append(work)
+
+    probe(path, pace=pace, headers={f"h{number}": ["v"] for number in range(header_count)})
+    assert len(turns) >= min_turns if min_turns else not turns
+
+
+@pytest.mark.parametrize("name", ["".join(map(chr, range(0x4E00, 0x4E00 + 200))), "\u4e00." * 200])
+def test_long_host_name_is_refused_before_it_is_encoded(name: str) -> None:
+    """Regression test: encoding a `TLSServerName` of thousands of different characters blocked the event loop."""
+    for target in (TcpProbe(f"{name}:1"), HttpProbe("https://127.0.0.1:1/", server_name=name)):
+        outcome = asyncio.run(run_probe(target, 10, Resolver(OutboundPolicy), no_pace))
+        assert outcome is not None and "a host name has at most" in outcome.output
+
+
 def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
     allow_list = AllowList(["*.example.com"])
     assert allow_list.allows("a.example.com") and not allow_list.allows("127.0.0.1\0.example.com")
@@ -91,7 +126,7 @@ def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
 def test_silent_targets_do_not_stop_other_checks(
     silent_services: int, delay_s: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def run_fake_probe(target: TcpProbe, timeout_s: float, resolver: Resolver) -> Outcome:
+    async def run_fake_probe(target: TcpProbe, timeout_s: float, resolver: Resolver, pace: Pace) -> Outcome:
         await asyncio.sleep(timeout_s if target.address.startswith("silent") else 0)
         return Outcome("critical", "")
 
@@ -122,8 +157,10 @@ def test_slow_names_delay_neither_other_probes_nor_the_default_executor(monkeypa
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             healthy = TcpProbe(f"localhost:{server.sockets[0].getsockname()[1]}")
             try:
-                await asyncio.gather(*[run_probe(TcpProbe(f"{n % 3}.slow:1"), 0.05, resolver) for n in range(200)])
-                outcome = await run_probe(healthy, 5, resolver)
+                await asyncio.gather(
+                    *[run_probe(TcpProbe(f"{n % 3}.slow:1"), 0.05, resolver, no_pace) for n in range(200)]
+                )
+                outcome = await run_probe(healthy, 5, resolver, no_pace)
                 assert outcome is not None and outcome.status == "passing"
                 await asyncio.wait_for(asyncio.to_thread(int), 5)  # The disk uses this executor.
             finally:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -74,13 +75,14 @@ class Prober:
         probe = _probe_of(definition)
         interval_ms = max(definition.interval_ns // 1_000_000, MIN_INTERVAL_MS)
         timeout_s = min(definition.timeout_ns / 1e9, MAX_TIMEOUT_S) if definition.timeout_ns > 0 else DEFAULT_TIMEOUT_S
+        pace = partial(self._scheduler.turn, Priority.BULK, service_slots)  # The services take turns.
         successes = failures = 0
         await _sleep(self._random.randrange(0, interval_ms))
         while True:
             async with service_slots, self._slots:
                 if not self._scheduler.has_time(PROBE_WORK):  # After a stall, many probes are due together.
                     await self._scheduler.turn(Priority.BULK, self, PROBE_WORK)
-                outcome = await run_probe(probe, timeout_s, self._resolver)
+                outcome = await run_probe(probe, timeout_s, self._resolver, pace)
             self.probe_count += 1
             if outcome is not None:
                 successes, failures = (0, failures + 1) if outcome.status == CRITICAL else (successes + 1, 0)

@@ -14,12 +14,12 @@ import errno
 import os
 import re
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from http.client import responses
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
 import h11
@@ -31,6 +31,17 @@ from quorate.services.consul.agent.resolver import Resolver
 
 MAX_OUTPUT_BYTES: Final = 4096
 MAX_REDIRECTS: Final = 10
+MAX_RESPONSE_BYTES: Final = 256 << 10
+"""Only the start of a body is read, but a target could send interim responses or trailers without end."""
+PIECE_BYTES: Final = 8 << 10
+LINE_WORK: Final = 10
+"""The work of parsing one header field, interim response or chunk, in the units of `Steps`."""
+MAX_UNPACED_WORK: Final = 1_000
+PACED_STEP_WORK: Final = 4_000
+"""This is more than the bulk class's share, so only one expensive probe proceeds in each event loop iteration."""
+MAX_NAME_CHARS: Final = 253
+MAX_LABEL_CHARS: Final = 63
+"""The limits of DNS. Python checks them only after it has encoded a name as Punycode, which takes quadratic time."""
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 _DEFAULT_HEADERS: Final = MappingProxyType({"user-agent": "Consul Health Check", "accept": "text/plain, text/*, */*"})
 _FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "expect"})
@@ -40,6 +51,9 @@ _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 """The syntax of methods and header names. Other text could make a request valid in another protocol."""
 _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 """Errors that say nothing about the target."""
+
+Pace: TypeAlias = Callable[[int], Awaitable[None]]
+"""Waits until the scheduler has time for this much work."""
 
 
 class Outcome(NamedTuple):
@@ -67,12 +81,44 @@ class TcpProbe(NamedTuple):
     address: str
 
 
-async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Resolver) -> Outcome | None:
+class _ProbeConnection(HttpConnection):
+    """Parses a response in pieces, and waits for the scheduler before each if the exchange is unusually large.
+
+    The client that registers a check may control its target, which can answer hundreds of probes at the same moment.
+    """
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pace: Pace) -> None:
+        super().__init__(reader, writer, MAX_OUTPUT_BYTES, truncate=True)
+        self._pace = pace
+        self._received_bytes = 0
+        self._work = 0
+
+    async def exchange_paced(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> ClientResponse:
+        head_chars = sum(map(len, (method, path, *headers, *headers.values())))
+        await self._charge(LINE_WORK * len(headers) + head_chars // 32)
+        return await self.exchange(method, path, headers, body)
+
+    async def _read(self) -> bytes:
+        data = await self._reader.read(PIECE_BYTES)
+        self._received_bytes += len(data)
+        if self._received_bytes > MAX_RESPONSE_BYTES:
+            raise ConnectionError(f"the response has more than {MAX_RESPONSE_BYTES} bytes besides its body")
+        await self._charge(LINE_WORK * data.count(b"\n"))
+        return data
+
+    async def _charge(self, work: int) -> None:
+        # The total counts, because a single byte can make h11 process the whole request or response head.
+        self._work += work
+        if self._work > MAX_UNPACED_WORK:
+            await self._pace(PACED_STEP_WORK)
+
+
+async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Resolver, pace: Pace) -> Outcome | None:
     """Return the outcome of one probe, or None if this node lacks the resources to perform it."""
     try:
         async with asyncio.timeout(timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _probe_http(probe, resolver)
+                return await _probe_http(probe, resolver, pace)
             return await _probe_tcp(probe, resolver)
     except TimeoutError:
         problem = f"timeout after {timeout_s:g}s"
@@ -95,7 +141,7 @@ async def _probe_tcp(probe: TcpProbe, resolver: Resolver) -> Outcome:
     return Outcome("passing", f"TCP connect {probe.address}: Success")
 
 
-async def _probe_http(probe: HttpProbe, resolver: Resolver) -> Outcome:
+async def _probe_http(probe: HttpProbe, resolver: Resolver, pace: Pace) -> Outcome:
     if not all(map(_TOKEN.fullmatch, (probe.method, *probe.headers))):
         raise ValueError("invalid method or header name")
     headers = dict(_DEFAULT_HEADERS)
@@ -104,7 +150,7 @@ async def _probe_http(probe: HttpProbe, resolver: Resolver) -> Outcome:
             headers[name.lower()] = ", ".join(values)
     url, request = urlsplit(probe.url), probe
     for _ in range(MAX_REDIRECTS + 1):
-        response = await _exchange(url, request, headers, resolver)
+        response = await _exchange(url, request, headers, resolver, pace)
         if response.status not in _REDIRECTS or "location" not in response.headers or not probe.follow_redirects:
             status = "passing" if 200 <= response.status < 300 else "warning" if response.status == 429 else "critical"
             body = response.body[:MAX_OUTPUT_BYTES].decode(errors="replace")
@@ -120,7 +166,7 @@ async def _probe_http(probe: HttpProbe, resolver: Resolver) -> Outcome:
 
 
 async def _exchange(
-    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], resolver: Resolver
+    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], resolver: Resolver, pace: Pace
 ) -> ClientResponse:
     if url.scheme not in ("http", "https") or not url.hostname:
         raise ValueError("expected a URL that starts with http:// or https:// and names a host")
@@ -132,8 +178,8 @@ async def _exchange(
     target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="!$%&'()*+,/:;=?@[]")
     reader, writer = await _connect(url.hostname, url.port or (443 if tls else 80), tls, probe.server_name, resolver)
     try:
-        connection = HttpConnection(reader, writer, MAX_OUTPUT_BYTES, truncate=True)
-        return await connection.exchange(probe.method, target, {**fields, **headers}, probe.body)
+        connection = _ProbeConnection(reader, writer, pace)
+        return await connection.exchange_paced(probe.method, target, {**fields, **headers}, probe.body)
     finally:
         writer.transport.abort()  # An orderly TLS shutdown would wait for the target.
 
@@ -143,6 +189,9 @@ async def _connect(
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first address of `host` that is allowed and accepts the connection."""
     server_hostname = (server_name or host) if tls else None
+    for name in (host.removesuffix("."), (server_hostname or "").removesuffix(".")):
+        if len(name) > MAX_NAME_CHARS or max(map(len, name.split("."))) > MAX_LABEL_CHARS:
+            raise ValueError(f"a host name has at most {MAX_NAME_CHARS} characters, and {MAX_LABEL_CHARS} per label")
     connect = partial(asyncio.open_connection, port=port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname)
     *others, last = await resolver.resolve(host, port)
     for address in others:
