@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -406,3 +407,42 @@ def can_write(client: Any, path: str) -> bool:
     except SystemZookeeperError:
         return False
     return True
+
+
+def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """ZooKeeper retains the WAL, and its snapshot does not fit until Consul's old snapshot has been replaced."""
+    settings = {"storage": {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 64 << 20}}
+    with mounted_disk(tmp_path / "disk", 20 << 20) as disk:
+        data_dirs = {0: disk.directory / "data"}
+        cluster = make_cluster(1, settings, data_directories=data_dirs, services=["zookeeper", "consul"]).start()
+        [node], client, value = cluster.nodes, cluster.client(), b"x" * 200_000
+
+        def send(method: str, listener: str, path: str, body: bytes | None = None) -> None:
+            url, headers = f"http://{node.config.listen[listener]}{path}", {"content-type": "application/json"}
+            urllib.request.urlopen(urllib.request.Request(url, body, headers, method=method), timeout=60).close()
+
+        def can_create() -> bool:
+            with contextlib.suppress(SystemZookeeperError):
+                return bool(client.create("/znode-", value, sequence=True))
+            return False
+
+        def is_full_for_good() -> bool:
+            while can_create():
+                pass
+            log = node.log_text()
+            return log.rfind("could not be taken") > log.rfind("took a snapshot")
+
+        def consul_snapshot_bytes() -> int:
+            with contextlib.suppress(FileNotFoundError):
+                return sum(path.stat().st_size for path in node.data.glob("snapshots/*-consul.snapshot"))
+            return -1
+
+        for number in range(25):
+            send("PUT", "consul", f"/v1/kv/old/{number}", value)
+        send("POST", "admin", "/snapshot", b"{}")
+        eventually(lambda: consul_snapshot_bytes() > 25 * len(value), "Consul's snapshot has all keys")
+        eventually(is_full_for_good, "writes are rejected and no snapshot fits")
+        send("DELETE", "consul", "/v1/kv/old?recurse")
+        eventually(can_create, "writes are accepted again")

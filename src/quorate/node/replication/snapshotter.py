@@ -126,6 +126,7 @@ class Snapshotter:
         """The index of each group's corrupt or missing snapshot, until a new snapshot replaces it."""
         self._retry_at_ms = 0
         self._full_disk_retry_at_ms = 0
+        self._full_disk_turn = 0
         self._started_ms = 0
         self._next_space_check_ms = 0
         self._is_space_low = False
@@ -151,9 +152,10 @@ class Snapshotter:
             self._next_space_check_ms = now_ms + SPACE_CHECK_INTERVAL_MS
             with suppress(OSError):  # The next check tries again.
                 self._check_space()
-        if self._has_run_out_of_space and self._wal.is_full:
+        is_stuck = self._has_run_out_of_space and self._wal.is_full
+        if is_stuck:
             self._retry_at_ms = min(self._retry_at_ms, self._full_disk_retry_at_ms)
-        if now_ms < self._retry_at_ms or self._start_requested():
+        if now_ms < self._retry_at_ms or (is_stuck and self._start_in_turn()) or self._start_requested():
             return
         groups = self._groups
         for group_id in self._corrupt_indexes:
@@ -171,6 +173,16 @@ class Snapshotter:
             pinning_group = self._wal.pinning_group()
             if pinning_group is not None and pinning_group in groups and not self.start(groups[pinning_group]):
                 self._wal.rewrite_entries(pinning_group)
+
+    def _start_in_turn(self) -> bool:
+        """On a full disk, try to replace each large snapshot in turn. Return False when it is a due snapshot's turn.
+
+        The snapshot that is due may never fit, while clients have deleted the data of another group.
+        """
+        min_bytes = self._wal.segment_bytes // 4
+        large = [group for group in self._groups.values() if group.snapshot_bytes >= min_bytes]
+        self._full_disk_turn = turn = (self._full_disk_turn + 1) % (len(large) + 1)
+        return turn < len(large) and self.start(large[turn])
 
     def _check_space(self) -> None:
         """Keep a reserve for the largest group's next snapshot while the disk is running low. Raises `OSError`."""
