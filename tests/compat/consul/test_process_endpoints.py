@@ -20,7 +20,10 @@ def test_operator_reloads_tokens_and_follows_the_log(make_cluster: MakeCluster, 
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
     tokens.write_text(OLD)
-    settings = {"admin": {"operator_token_file": str(tokens)}}
+    observer_tokens = tmp_path / "observer-tokens"
+    observer_tokens.touch(0o600)
+    observer_tokens.write_text("c" * 32)
+    settings = {"admin": {"operator_token_file": str(tokens), "observer_token_file": str(observer_tokens)}}
     cluster = make_cluster(1, settings, services=["consul"], spare_services=["dns"])
     cluster.start_node(cluster.nodes[0])
     agent = agent_of(cluster.nodes[0])
@@ -36,7 +39,7 @@ def test_operator_reloads_tokens_and_follows_the_log(make_cluster: MakeCluster, 
 
     with contextlib.closing(agent_of(cluster.nodes[0], NEW).send("GET", "agent/monitor")) as connection:
         log = connection.getresponse()
-        tokens.unlink()
+        observer_tokens.unlink()  # Without the operators' file, the stream would lose its own token and end.
         response = agent_of(cluster.nodes[0], NEW).call("PUT", "agent/reload")
-        assert response.status == 403 or (response.status == 500 and "cannot be read" in response.body)
+        assert response.status == 500 and "cannot be read" in response.body
         assert any(b"[ERROR]" in line and b"cannot be read" in line for line in log)
