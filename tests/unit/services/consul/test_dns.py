@@ -167,3 +167,10 @@ def test_udp_response_comes_from_the_address_that_was_asked(service: DnsService)
             server.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("name", ["example.com", "web.service.dc2.consul"])
+def test_name_outside_the_zone_is_not_counted_as_a_server_fault(service: DnsService, name: str) -> None:
+    assert ask(service, name, "A").rcode() == dns.rcode.SERVFAIL
+    errors = service.backend.config.request_metrics.operation("DNS").errors
+    assert ("SERVFAIL", False) in errors and ("SERVFAIL", True) not in errors

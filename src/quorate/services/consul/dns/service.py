@@ -49,7 +49,8 @@ class DnsService(Component):
         if response is not None:
             self._operation.record(received_s)
             if code := response[3] & 0xF:
-                self._operation.count_error(Rcode(code).name, code == Rcode.SERVFAIL)
+                # Even SERVFAIL only means that the name belongs to another domain or datacenter.
+                self._operation.count_error(Rcode(code).name, False)
         return response
 
     def _resolve(self, name: Name, type_: RdataType, limit: int) -> Steps[Resolution]:
