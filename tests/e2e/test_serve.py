@@ -246,11 +246,13 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
     certificates = {name: authority.issue("client", name, [], 1) for name in ("ann", "bob")}
     certificates |= {"staging": staging.issue("client", "ann", [], 1), "node": tmp_path / "certs/node-0.pem"}
 
-    def post(client: str, token: str, path: str, **arguments: str) -> Any:
+    def post(client: str, token: str, path: str, claim: str = "", **arguments: str) -> Any:
         context = ssl.create_default_context(cafile=tmp_path / "certs/ca.pem")
         certificate = certificates[client]
         context.load_cert_chain(certificate, certificate.with_suffix(".key"))
-        headers = {"content-type": "application/json", "authorization": f"Bearer {token}", "quorate-caller": "root"}
+        headers = {"content-type": "application/json", "authorization": f"Bearer {token}"}
+        if claim:
+            headers["quorate-caller"] = claim
         request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", json.dumps(arguments).encode(), headers)
         with suppress(urllib.error.URLError), urllib.request.urlopen(request, timeout=60, context=context) as response:
             return json.load(response)
@@ -259,6 +261,7 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
     with (tmp_path / "log").open("w") as log, subprocess.Popen(command, cwd=tmp_path, stderr=log) as node:
         try:
             eventually(lambda: post("ann", unnamed, "/who"), "the node responds")
+            assert post("ann", unnamed, "/who", claim="root") is None, "a client must not name its caller"
             for path in ("/door/a/who", "/who"):
                 callers = [post("ann", unnamed, path), post("bob", unnamed, path), post("bob", named, path)]
                 assert callers == ["ann", "bob", "eve"]

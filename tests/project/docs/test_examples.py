@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -32,10 +34,12 @@ def page_id(page: Page) -> str:
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if any(block.is_runnable for block in page.blocks)], ids=page_id
 )
-def test_examples_run_as_documented(page: Page) -> None:
+def test_examples_run_as_documented(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     require_namespaces()
     for program in page.required_programs:
-        require_program(program)
+        path = require_program(program)
+        if shutil.which(program) is None:  # It was installed from conda-forge.
+            monkeypatch.setenv("PATH", os.pathsep.join([*os.get_exec_path(), str(Path(path).parent)]))
     result = run_isolated(page.path)
     assert result.returncode == 0, result.stdout
 

@@ -74,6 +74,8 @@ class TaskQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def parse(cls, parameters: Mapping[str, Any]) -> TaskQuery:
         """Convert the strings of a query. Raises `TaskRequestError` if they are invalid."""
+        if parameters.get("state") == "":  # The CLI and the console ask for both states this way.
+            parameters = {**parameters, "state": None}
         try:
             query = msgspec.convert(parameters, cls, strict=False)
             if query.state is None and parameters.get("state") is not None:  # msgspec converts "null" to None
