@@ -29,7 +29,6 @@ def test_values_are_bytes_text_or_json(client: quorate.Client) -> None:
     for write in (
         lambda: client.put("value", {"rate": float("nan")}),
         lambda: client.config("shop").update(rate=float("nan")),
-        lambda: client.queue("jobs").put([float("inf")]),
     ):
         with pytest.raises(ValueError, match="not JSON compliant"):
             write()

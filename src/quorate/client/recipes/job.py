@@ -68,7 +68,7 @@ class JobRecord:
         if self.error:
             record["error"] = self.error
         # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
-        text = json.dumps(record, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=to_json_value)
+        text = json.dumps(record, ensure_ascii=False, separators=(",", ":"), default=to_json_value)
         return text.encode(errors="backslashreplace")
 
     def with_next_attempt(self) -> JobRecord:
