@@ -469,12 +469,15 @@ def test_tasks_are_listed_page_by_page(make_cluster: MakeCluster, browser: Brows
         eventually(lambda: page.request.post(url, data={"note": ""}).ok, "the invoice is sent")  # noqa: B023
     eventually(lambda: len(task_ids("failed")) == count, "all charges have failed")
     page.goto(f"http://{node.config.listen.admin}/#/tasks")
+    # The route stays in place, because Playwright would remove one with `times=1` while the next click is under way.
+    failures: list[str] = []
+    page.route("**/tasks?*", lambda route: route.abort(failures.pop()) if failures else route.continue_())
     # Locating by role is slow in such long tables.
     for state in ("failed", "pending"):
         card = page.locator(f".card[data-key={state}]")
         rows, more = card.locator("tbody tr"), card.locator("> button")
         expect(rows).to_have_count(100)
-        page.route("**/tasks?*", lambda route: route.abort(), times=1)
+        failures.append("connectionreset")
         more.click()
         card.locator("[role=alert]").wait_for()
         for shown in (200, count):

@@ -19,17 +19,26 @@ export function t(key, values = {}) {
   return text.replace(/\{(\w+)\}/g, (_, name) => (typeof values[name] === "number" ? number(values[name]) : (values[name] ?? "")));
 }
 
+const formatters = new Map();
+
+/** Return a cached `Intl` formatter. Creating one is slow, and a long table would create hundreds in each render. */
+function formatter(kind, options = {}) {
+  const key = JSON.stringify([kind, language, options]);
+  if (!formatters.has(key)) formatters.set(key, new Intl[kind](language, options));
+  return formatters.get(key);
+}
+
 /** Format a list as "a, b and c". */
-export const list = (items) => new Intl.ListFormat(language).format(items);
+export const list = (items) => formatter("ListFormat").format(items);
 
 export function number(value) {
   const digits = value !== 0 && Math.abs(value) < 10 && !Number.isInteger(value) ? 1 : 0;
   const notation = Math.abs(value) >= 100_000 ? "compact" : "standard";
-  return new Intl.NumberFormat(language, { maximumFractionDigits: notation === "compact" ? 1 : digits, notation }).format(value);
+  return formatter("NumberFormat", { maximumFractionDigits: notation === "compact" ? 1 : digits, notation }).format(value);
 }
 
 const unit = (value, name) =>
-  new Intl.NumberFormat(language, { style: "unit", unit: name, unitDisplay: "short", maximumFractionDigits: value < 10 ? 1 : 0 }).format(value);
+  formatter("NumberFormat", { style: "unit", unit: name, unitDisplay: "short", maximumFractionDigits: value < 10 ? 1 : 0 }).format(value);
 
 export function duration(ms) {
   if (ms < 1000) return unit(ms < 10 ? Math.round(ms * 10) / 10 : Math.round(ms), "millisecond");
@@ -49,5 +58,5 @@ export function bytes(count) {
 export function time(ms) {
   const date = new Date(ms);
   const isToday = date.toDateString() === new Date().toDateString();
-  return new Intl.DateTimeFormat(language, { ...(isToday ? {} : { dateStyle: "medium" }), timeStyle: "medium", hourCycle: "h23" }).format(date);
+  return formatter("DateTimeFormat", { ...(isToday ? {} : { dateStyle: "medium" }), timeStyle: "medium", hourCycle: "h23" }).format(date);
 }
