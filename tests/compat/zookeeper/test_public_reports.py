@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 from kazoo.security import make_digest_acl_credential
 
+from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
+from quorate.errors import Refused
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
@@ -171,3 +173,16 @@ async def test_only_the_acl_of_the_quota_root_keeps_other_clients_from_setting_q
     assert await write(ann, SetACL(QUOTA_ROOT, CREATOR_ONLY)) == ErrorCode.OK
     assert await write(anonymous, Create(QUOTA_ROOT + b"/other", b"")) == ErrorCode.NO_AUTH
     assert await write(ann, SetACL(QUOTA_ROOT, OPEN_ACL_UNSAFE)) == ErrorCode.OK
+
+
+@pytest.mark.parametrize("endpoint", ["zookeeper"], indirect=True)
+def test_replace_is_refused_by_a_server_that_compares_only_versions(endpoint: str) -> None:
+    async def replace() -> None:
+        async with ZooKeeperKVClient(f"zookeeper://{endpoint}", "test") as client:
+            await client.put("/replaced", "old")
+            assert (entry := await client.get("/replaced")) is not None
+            with pytest.raises(Refused, match="only a Quorate server"):
+                await client.replace(entry, "new")
+            assert await client.get("/replaced") == entry
+
+    asyncio.run(replace())

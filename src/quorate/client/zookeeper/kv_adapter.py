@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final, Self
@@ -16,7 +17,14 @@ from urllib.parse import unquote
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.client.zookeeper.errors import BadVersion, NodeExists, NoNode, Unimplemented, translate_errors
+from quorate.client.zookeeper.errors import (
+    BadVersion,
+    ConnectionLoss,
+    NodeExists,
+    NoNode,
+    Unimplemented,
+    translate_errors,
+)
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
 from quorate.errors import Refused
@@ -190,6 +198,9 @@ class ZooKeeperKVClient:
             try:
                 return (await self._client.set_if_zxid(path, encode_value(value), entry.revision)).mzxid
             except Unimplemented:
+                # The server now closes the connection. Wait for that, so that the caller's next request is not lost.
+                with suppress(ConnectionLoss):
+                    await self._client.exists(path)
                 raise Refused(
                     f"{path} was not written: only a Quorate server can make a write conditional on a znode's zxid"
                 ) from None
