@@ -7,12 +7,14 @@ import itertools
 import json
 import random
 import socket
+import time
 from collections.abc import Sequence
 from urllib.parse import quote
 
 import dns.message
 import dns.rcode
 
+from attacks.connections import raise_fd_limit
 from attacks.http1 import constant_request, get, put, run_clients
 from attacks.target import AttackTarget
 from harness.consul_cluster import call, grant
@@ -153,10 +155,14 @@ def large_denied_requests(target: AttackTarget) -> None:
 
 
 def blocking_queries_of_one_address(target: AttackTarget) -> None:
-    """Park anonymous queries on prefixes of 4,000 different lengths, on 12,000 connections from one address."""
-    run_clients(
-        target, 12_000, lambda number: lambda response: get(f"/v1/kv/{'b' * (2 + number % 4_000)}?keys&{NEVER}")
-    )
+    """Hold all 8,000 slots with anonymous queries on prefixes of 4,000 lengths, and send more from 200 clients."""
+    raise_fd_limit()
+    queries = [get(f"/v1/kv/{'b' * (2 + number)}?keys&{NEVER}") for number in range(4_000)]
+    with contextlib.ExitStack() as parked:
+        for query in 2 * queries:
+            parked.enter_context(socket.create_connection(target.address)).sendall(query)
+            time.sleep(0.001)
+        _send_in_turn(target, 200, queries)
 
 
 ACL_ATTACKS = (

@@ -32,6 +32,8 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 INTERVAL_S = 0.01
 VALUE = b"x" * 100
 MAX_HTTP_CONCURRENCY = 200
+POOLED_CONNECTIONS = 20
+"""An HTTP bystander is connected before the attack, like those of the other services, and opens more if needed."""
 """The maximum number of concurrent HTTP calls."""
 
 
@@ -123,11 +125,20 @@ class ZooKeeperClient:
 class HttpClient:
     """The base of the clients for HTTP services, with one HTTP connection per call in flight."""
 
+    probe_path: str
+    """A cheap request, which opens a connection."""
+
     def __init__(self, endpoint: str, name: str) -> None:
         self._endpoint = endpoint
         self._name = name
         self._threads = ThreadPoolExecutor(MAX_HTTP_CONCURRENCY)
         self._thread_local = threading.local()
+        barrier = threading.Barrier(POOLED_CONNECTIONS)
+        list(self._threads.map(self._connect_thread, [barrier] * POOLED_CONNECTIONS))
+
+    def _connect_thread(self, barrier: threading.Barrier) -> None:
+        barrier.wait()
+        self._request("GET", self.probe_path)
 
     def _request(self, method: str, path: str) -> bytes:
         """Send a request on this thread's connection and return the body. Raise `OSError` on failure."""
@@ -160,6 +171,8 @@ class HttpClient:
 class ObjectsClient(HttpClient):
     """A bystander's client for the objects service."""
 
+    probe_path = "/mark?limit=1"
+
     def write(self, number: int, on_done: DoneCallback) -> None:
         self._threads.submit(self._request_and_notify, on_done, "POST", f"/mark/{self._name}-{number:06}/set")
 
@@ -179,6 +192,8 @@ class ObjectsClient(HttpClient):
 
 class ConsulClient(HttpClient):
     """A bystander's client for the Consul service."""
+
+    probe_path = "/v1/status/leader"
 
     def write(self, number: int, on_done: DoneCallback) -> None:
         self._threads.submit(self._request_and_notify, on_done, "PUT", f"/v1/kv/bystander/{self._name}/{number:06}")

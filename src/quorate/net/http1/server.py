@@ -40,7 +40,7 @@ from quorate.net.http1.messages import (
 from quorate.net.listener import Listener
 from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.server.input_scheduler import InputScheduler, Stage
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
 from quorate.net.server.request_metrics import OperationMetrics
 
@@ -247,6 +247,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, server: HttpServer) -> None:
         self.has_queued_input = False
         """Whether received input is queued in the `InputScheduler`."""
+        self._stage = Stage.FIRST_REQUEST
         self._server = server
         self._options = server.options
         self._loop = asyncio.get_running_loop()
@@ -340,7 +341,7 @@ class HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._operation is None:
             self._received_s = perf_counter()
-        if self._server.input_scheduler.admit(self, data):
+        if self._server.input_scheduler.admit(self, data, self._stage):
             self.process_input(data)
 
     def process_input(self, data: bytes) -> None:
@@ -678,6 +679,7 @@ class HttpConnection(asyncio.Protocol):
     def _finish_exchange(self) -> None:
         """Prepare for the next request, or close the connection."""
         assert self._transport is not None
+        self._stage = Stage.ESTABLISHED
         self._body_chunks.clear()
         if self._body_bytes or self._held_bytes:
             self._body_bytes = 0

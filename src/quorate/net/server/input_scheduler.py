@@ -12,6 +12,7 @@ Established peer connections bypass the scheduler, so they are never delayed.
 
 from __future__ import annotations
 
+import enum
 from typing import Final, Protocol
 
 from quorate.common.runtime.memory import INPUT, MemoryBudget
@@ -26,6 +27,14 @@ QUANTUM_RANGE_BYTES: Final = range(512, 64 << 10)
 """A connection's quantum grows while it is processed quickly, and shrinks if its bytes are expensive."""
 CLOSE_WORK: Final = 50
 """Closing a connection takes up to 50 us, and 10,000 clients may leave together."""
+
+
+class Stage(enum.Enum):
+    """How far a connection has progressed."""
+
+    FIRST_BYTES = enum.auto()
+    FIRST_REQUEST = enum.auto()
+    ESTABLISHED = enum.auto()
 
 
 class Closeable(Protocol):
@@ -109,14 +118,14 @@ class InputScheduler:
         self.backlog_budget = memory.for_use(INPUT)
         """Limits the total size of the backlogs larger than `SMALL_INPUT_BYTES`."""
 
-    def admit(self, connection: ScheduledConnection, data: bytes, is_new: bool = False) -> bool:
+    def admit(self, connection: ScheduledConnection, data: bytes, stage: Stage = Stage.ESTABLISHED) -> bool:
         """Decide whether the caller may process `data` now.
 
         Args:
             connection: The connection that received the data.
             data: The received bytes.
-            is_new: Whether this is the connection's first input. New connections are a flow of their own,
-                because thousands may arrive together.
+            stage: The age of the connection. Each stage is a flow of its own, because thousands of connections may
+                arrive together.
 
         Returns:
             True if the caller should process the data. Otherwise it is queued and passed to `connection.process_input`
@@ -131,9 +140,9 @@ class InputScheduler:
             backlog.add(data)
         self._backlogs[connection] = backlog
         connection.has_queued_input = True
-        is_large = len(backlog) > SMALL_INPUT_BYTES
+        is_new, is_large = stage is Stage.FIRST_BYTES, len(backlog) > SMALL_INPUT_BYTES
         priority = Priority.BULK if is_new or is_large else Priority.FOREGROUND
-        backlog.job = self.scheduler.spawn(self._process(connection, backlog), priority, (self, is_new))
+        backlog.job = self.scheduler.spawn(self._process(connection, backlog), priority, (self, stage))
         # Keep reading after small input. It is served soon, and pausing and resuming would cost more than the little
         # data that may follow.
         if is_new or is_large:

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.net.server.connection_budget import ConnectionShare
-from quorate.net.server.input_scheduler import InputScheduler
+from quorate.net.server.input_scheduler import InputScheduler, Stage
 
 HTTP2_PREFIX: Final = b"PRI"
 """The HTTP/2 connection preface starts with these bytes, and no supported HTTP/1.1 request does."""
@@ -107,7 +107,7 @@ class _PendingConnection(asyncio.BufferedProtocol):
         self.data_received(bytes(self._sniffer.buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
-        if self._sniffer.input_scheduler.admit(self, data, is_new=True):
+        if self._sniffer.input_scheduler.admit(self, data, Stage.FIRST_BYTES):
             self.process_input(data)
 
     def process_input(self, data: bytes) -> None:

@@ -9,7 +9,13 @@ import pytest
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority, Scheduler
 from quorate.net.server import input_scheduler
-from quorate.net.server.input_scheduler import CLOSE_WORK, INITIAL_QUANTUM_BYTES, SMALL_INPUT_BYTES, InputScheduler
+from quorate.net.server.input_scheduler import (
+    CLOSE_WORK,
+    INITIAL_QUANTUM_BYTES,
+    SMALL_INPUT_BYTES,
+    InputScheduler,
+    Stage,
+)
 
 WORK_S = INLINE_SHARE_S / 4
 """Default simulated time that processing one input takes."""
@@ -45,13 +51,13 @@ class FakeConnection:
         self.name = name
         self.has_queued_input = False
         self.is_reading = True
-        self.is_new = False
+        self.stage = Stage.ESTABLISHED
         self.processed = b""
         self.work_s = WORK_S
 
     def receive(self, data: bytes) -> None:
         assert self.is_reading
-        if self.loop.scheduler.admit(self, data, self.is_new):
+        if self.loop.scheduler.admit(self, data, self.stage):
             self.process_input(data)
 
     def process_input(self, data: bytes) -> None:
@@ -121,16 +127,17 @@ def test_input_is_deferred_when_time_budget_is_used_up() -> None:
     assert not any(client.has_queued_input for client in clients)
 
 
-def test_many_new_connections_do_not_delay_established_ones() -> None:
+@pytest.mark.parametrize("stage", [Stage.FIRST_BYTES, Stage.FIRST_REQUEST])
+def test_many_new_connections_do_not_delay_established_ones(stage: Stage) -> None:
     loop = FakeLoop()
     new_clients = [FakeConnection(loop, "new") for _ in range(20)]
     for client in new_clients:
-        client.is_new = True
+        client.stage = stage
         client.receive(b"x")
     other = FakeConnection(loop, "other")
     other.receive(b"x")
     assert loop.served == [("new", 1)] * 4
-    assert loop.run_once()[0] == ("other", 1)
+    assert ("other", 1) in loop.run_once()[:2]
     while loop.ready:
         loop.run_once()
     assert loop.all_served.count(("new", 1)) == 20 and all(client.is_reading for client in new_clients)
@@ -142,7 +149,7 @@ def test_new_connections_are_not_starved_by_small_inputs() -> None:
         FakeConnection(loop, "connected").receive(b"x")
     for _ in range(20):
         client = FakeConnection(loop, "new")
-        client.is_new = True
+        client.stage = Stage.FIRST_BYTES
         client.receive(b"x")
     assert loop.run_once().count(("new", 1)) >= 2
 
@@ -154,7 +161,7 @@ def test_new_connection_is_not_starved_by_large_inputs() -> None:
     for name in "abcd":
         FakeConnection(loop, name).receive(b"x")
     new = FakeConnection(loop, "new")
-    new.is_new = True
+    new.stage = Stage.FIRST_BYTES
     new.receive(b"x")
     assert ("new", 1) in loop.run_once()
 
