@@ -21,31 +21,20 @@ MUTANTS: Final = (
         (
             Change(
                 _FRONTEND,
-                """connection.replies.output.append(frame)
-                        self.counters.events += 1
-                        self.scheduler.schedule(connection)
-""",
+                "connection.replies.output.append(frames)",
                 """asyncio.get_running_loop().call_later(
-                            0.02,
-                            lambda late=connection, event=frame: (
-                                late.is_active() and (late.replies.output.append(event), self.scheduler.schedule(late))
-                            ),
-                        )
-                        self.counters.events += 1
-""",
+                        0.02,
+                        lambda late=connection, events=frames: (
+                            late.is_active() and (late.replies.output.append(events), self.scheduler.schedule(late))
+                        ),
+                    )""",
             ),
         ),
     ),
     Mutant(
         "delete_fires_no_child_watch_of_node",
         "A watch fires before its client can see the change: deleting a znode does not fire its child watches",
-        (
-            Change(
-                _WATCHES,
-                "extra_watchers: Iterable[W] = self._child.pop_watchers(path) if event_type == NODE_DELETED else ()",
-                "extra_watchers: Iterable[W] = ()",
-            ),
-        ),
+        (Change(_WATCHES, "groups.append(self._child.pop_watchers(path))", "pass"),),
     ),
     Mutant(
         "reconnect_skips_missed_change",
@@ -144,7 +133,7 @@ MUTANTS: Final = (
     Mutant(
         "overlapping_watches_fire_twice",
         "A connection is notified once per change: each of its matching persistent watches sends the event",
-        (Change(_WATCHES, "dict.fromkeys([*watchers, *extra_watchers])", "[*watchers, *extra_watchers]"),),
+        (Change(_WATCHES, "dict.fromkeys(chain.from_iterable(groups))", "chain.from_iterable(groups)"),),
     ),
     Mutant(
         "ttl_age_from_log_time",

@@ -69,6 +69,9 @@ REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyTy
 )
 """The error code for each reason to reject a command. `None` closes the connection without a reply."""
 
+LARGE_RUN_EVENTS: Final = 16
+"""A connection that gets this many events together is flushed like one with a large reply: after the others."""
+
 
 class ZooKeeperFrontend:
     """Serves ZooKeeper clients on one node: accepts their connections and delivers results and watch events.
@@ -289,31 +292,35 @@ class ZooKeeperFrontend:
         )
         self.sessions.on_restored()
 
-    def _on_events(self, events: Iterable[EventItem]) -> None:
+    def _on_events(self, events: Sequence[EventItem]) -> None:
         """Publish one batch of the events of a large command. Such batches contain no session events."""
         if not self.watches.is_empty():
-            self._publish(0, events)
+            self._notify_watchers(events)
 
-    def _publish(self, zxid: int, events: Iterable[EventItem]) -> None:
-        """Send watch events to the watchers that may read the znode, and pass session events to the session manager."""
-        for event_type, path, acl in events:
-            if event_type == commands.SESSION_OPENED:
-                self.sessions.session_opened(commands.read_session_event(path), zxid)
-            elif event_type == commands.SESSION_ENDED:
-                self.sessions.session_ended(commands.read_session_event(path))
-            else:
-                watchers = self.watches.fire(event_type, path)
-                if watchers and acl != OPEN_ACL:
-                    # As in ZooKeeper, a one-time watch is used up even if its event is withheld.
-                    watchers = [
-                        watcher for watcher in watchers if watcher.authenticator.identities.allows(acl, Permission.READ)
-                    ]
-                if watchers:
-                    frame = encode_event(event_type, path)
-                    for connection in watchers:
-                        connection.replies.output.append(frame)
-                        self.counters.events += 1
-                        self.scheduler.schedule(connection)
+    def _publish(self, zxid: int, events: Sequence[EventItem]) -> None:
+        """Send a result's watch events, and pass its session event to the session manager."""
+        event_type, payload, _ = events[-1]
+        if event_type < commands.SESSION_OPENED:
+            self._notify_watchers(events)
+            return
+        self._notify_watchers(events[:-1])
+        if event_type == commands.SESSION_OPENED:
+            self.sessions.session_opened(commands.read_session_event(payload), zxid)
+        else:
+            self.sessions.session_ended(commands.read_session_event(payload))
+
+    def _notify_watchers(self, events: Iterable[EventItem]) -> None:
+        """Send watch events to the watchers that may read the znode."""
+        for watchers, run in self.watches.fire(events):
+            frames, acl = b"".join([encode_event(event_type, path) for event_type, path, _ in run]), run[0][2]
+            is_open = acl == OPEN_ACL
+            for connection in watchers:
+                # As in ZooKeeper, a one-time watch is used up even if its event is withheld.
+                if is_open or connection.authenticator.identities.allows(acl, Permission.READ):
+                    connection.replies.output.append(frames)
+                    connection.replies.has_large_reply |= len(run) >= LARGE_RUN_EVENTS
+                    self.counters.events += len(run)
+                    self.scheduler.schedule(connection)
 
     # --- ConnectionHost ------------------------------------------------------------------------
 

@@ -119,7 +119,7 @@ def _resume_each(connections: list[SchedulableConnection]) -> Steps[None]:
 
 
 def _flush_each(connections: list[SchedulableConnection]) -> Steps[None]:
-    """Flush one connection per step, starting with those that have no large replies."""
+    """Flush one connection per step, starting with those that have no large replies or events."""
     for connection in sorted(connections, key=attrgetter("replies.has_large_reply")):
         connection.flush()
         yield 1

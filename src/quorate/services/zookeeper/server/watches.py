@@ -22,6 +22,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
+from operator import is_
 from typing import Final, Generic, TypeVar
 
 from quorate.common.runtime.memory import WATCHES, MemoryBudget
@@ -50,6 +51,9 @@ _DELIVERIES_PER_WORK_UNIT: Final = 64
 """A call of `apply` then causes about 16,000 deliveries of an event to a connection, which take about 5 ms."""
 _DELIVERIES_PER_LOOKUP: Final = 4
 _ACL_BYTES_PER_DELIVERY: Final = 64
+_SENT_BYTES_PER_DELIVERY: Final = 512
+"""Copying this many bytes to a socket takes as long as a delivery."""
+_EVENT_OVERHEAD_BYTES: Final = 32
 
 
 class WatchKind(enum.IntEnum):
@@ -85,7 +89,7 @@ class WatchTable(Generic[W]):
         self.by_path.setdefault(path, {})[watcher] = None
         return True
 
-    def pop_watchers(self, path: bytes) -> Iterable[W]:
+    def pop_watchers(self, path: bytes) -> Collection[W]:
         watchers = self.by_path.pop(path, None)
         if watchers is None:
             return ()
@@ -150,25 +154,52 @@ class WatchManager(Generic[W]):
         """Return the number of (path, watcher) pairs in all tables."""
         return sum([len(paths) for table in self.tables for paths in table.by_watcher.values()])
 
-    def fire(self, event_type: int, path: bytes) -> Iterable[W]:
-        """Return the distinct watchers to notify of an event, and remove their one-time watches."""
-        watchers = (self._child if event_type == NODE_CHILDREN_CHANGED else self._data).pop_watchers(path)
-        extra_watchers: Iterable[W] = self._child.pop_watchers(path) if event_type == NODE_DELETED else ()
-        if self._persistent.by_path or self._recursive.by_path:
-            extra_watchers = [*extra_watchers, *chain.from_iterable(self._persistent_watchers(event_type, path))]
-        return dict.fromkeys([*watchers, *extra_watchers]) if extra_watchers else watchers
+    def fire(self, events: Iterable[EventItem]) -> Iterator[tuple[Iterable[W], list[EventItem]]]:
+        """Yield the distinct watchers of each event, and remove their one-time watches.
 
-    def delivery_estimator(self) -> Callable[[EventItem], int] | None:
-        """Implement `ZooKeeperStore.delivery_estimator`. One-time watches do not count, because each fires once."""
+        Consecutive events with the same watchers and the same ACL are yielded together. A multi of 1,000 operations
+        under 1,000 recursive watches therefore needs a thousand deliveries instead of a million.
+        """
+        run: list[EventItem] = []
+        run_groups: list[Collection[W]] = []
+        for event in events:
+            event_type, path, acl = event
+            groups = [(self._child if event_type == NODE_CHILDREN_CHANGED else self._data).pop_watchers(path)]
+            if event_type == NODE_DELETED:
+                groups.append(self._child.pop_watchers(path))
+            if self._persistent.by_path or self._recursive.by_path:
+                groups.extend(self._persistent_watchers(event_type, path))
+            if not (groups := [group for group in groups if group]):
+                continue
+            if run and not (acl == run[0][2] and _are_identical(groups, run_groups)):
+                yield _distinct(run_groups), run
+                run = []
+            run.append(event)
+            run_groups = groups
+        if run:
+            yield _distinct(run_groups), run
+
+    def delivery_estimator(self) -> Callable[[Iterable[EventItem]], Iterator[int]] | None:
+        """Implement `ZooKeeperStore.delivery_estimator`."""
         return self._estimate_delivery if self._persistent.by_path or self._recursive.by_path else None
 
-    def _estimate_delivery(self, event: EventItem) -> int:
-        event_type, path, acl = event
-        if event_type > NODE_CHILDREN_CHANGED:  # This is a session event.
-            return 0
-        groups = [*self._persistent_watchers(event_type, path)]
-        deliveries = sum(map(len, groups)) * (1 + len(acl) // _ACL_BYTES_PER_DELIVERY)
-        return (deliveries + _DELIVERIES_PER_LOOKUP * len(groups)) // _DELIVERIES_PER_WORK_UNIT
+    def _estimate_delivery(self, events: Iterable[EventItem]) -> Iterator[int]:
+        """Yield the work of each event. One-time watches fire once, so they count only because they end a run."""
+        run_groups: list[Collection[W]] = []
+        run_acl = b""
+        for event_type, path, acl in events:
+            if event_type > NODE_CHILDREN_CHANGED:  # This is a session event.
+                yield 0
+                continue
+            lookups = [*self._persistent_watchers(event_type, path)]
+            groups = [group for group in lookups if group]
+            has_one_time_watch = path in self._data.by_path or path in self._child.by_path
+            deliveries = sum(map(len, groups)) * (1 + len(acl) // _ACL_BYTES_PER_DELIVERY)
+            if groups and not has_one_time_watch and acl == run_acl and _are_identical(groups, run_groups):
+                deliveries = sum(map(len, groups)) * (_EVENT_OVERHEAD_BYTES + len(path)) // _SENT_BYTES_PER_DELIVERY
+            if groups or has_one_time_watch:
+                run_groups, run_acl = [] if has_one_time_watch else groups, acl
+            yield (deliveries + _DELIVERIES_PER_LOOKUP * len(lookups)) // _DELIVERIES_PER_WORK_UNIT
 
     def _persistent_watchers(self, event_type: int, path: bytes) -> Iterator[Collection[W]]:
         """Yield the watchers of `path`, and then those of each ancestor."""
@@ -253,3 +284,11 @@ class WatchManager(Generic[W]):
                 all_added = self._child.add(path, watcher) and all_added
             yield 1
         return missed if all_added else None
+
+
+def _are_identical(groups: list[Collection[W]], others: list[Collection[W]]) -> bool:
+    return len(groups) == len(others) and all(map(is_, groups, others))
+
+
+def _distinct(groups: list[Collection[W]]) -> Iterable[W]:
+    return groups[0] if len(groups) == 1 else dict.fromkeys(chain.from_iterable(groups))

@@ -93,13 +93,13 @@ class ZooKeeperStore:
         self._callers: Final[dict[bytes, tuple[Identities, int]]] = {}
         """Caches the identities and the operation that follow a `WITH_IDENTITIES` header, by their encoding."""
         self._caller_cache_bytes = 0
-        self.on_events: Callable[[Iterable[EventItem]], None] = lambda events: None
+        self.on_events: Callable[[Sequence[EventItem]], None] = lambda events: None
         """Receives the events of a command that has very many, in batches. Only the last batch is part of the result.
 
         Watchers are then notified over several event loop iterations, but still before they can read the change.
         """
-        self.delivery_estimator: Callable[[], Callable[[EventItem], int] | None] = lambda: None
-        """Returns a function that estimates the work of delivering an event on this node, or None if it is negligible.
+        self.delivery_estimator: Callable[[], Callable[[Iterable[EventItem]], Iterable[int]] | None] = lambda: None
+        """Returns a function that estimates the work of delivering each event, or None if that work is negligible.
 
         A node with many watchers pauses more often than the others. That changes neither the state nor the replies.
         """
@@ -194,7 +194,7 @@ class ZooKeeperStore:
                     break
                 results.append(result)
                 if estimate_delivery is not None:
-                    tree.extra_work += sum(map(estimate_delivery, result[3]))
+                    tree.extra_work += sum(estimate_delivery(result[3]))
                 if tree.extra_work:
                     self._charge_extra_work()
                     if self._budget <= 0:
@@ -347,18 +347,18 @@ class ZooKeeperStore:
         if estimate_delivery is None:
             return items
         start = work = 0
-        for position, event in enumerate(items):
+        for position, event_work in enumerate(estimate_delivery(items)):
             if work >= WORK_PER_APPLY:
                 yield from self._emit_batch(items[start:position])
                 start, work = position, 0
-            work += estimate_delivery(event)
+            work += event_work
         self.tree.extra_work += work
         return items[start:]
 
     def _emit_events(self, events: Iterable[EventItem]) -> Steps[None]:
         yield from self._emit_batch((yield from self._emit_excess(events)))
 
-    def _emit_batch(self, events: Iterable[EventItem]) -> Steps[None]:
+    def _emit_batch(self, events: Sequence[EventItem]) -> Steps[None]:
         """Pass events to `on_events` in a later `apply` call, so that the frontend handles earlier results first."""
         yield WORK_PER_APPLY
         assert self.tree.undo is not None

@@ -258,7 +258,7 @@ def test_long_output_is_sent_in_chunks_to_a_client_that_has_closed_its_side() ->
             chunks = frontend.run_four_letter_command(b"wchc")
             assert chunks is not None
             assert next(chunks).count(b"\n") < 1_000
-            frontend.watches.fire(3, b"/5000")  # The tables may change between two chunks.
+            list(frontend.watches.fire([(3, b"/5000", b"")]))  # The tables may change between two chunks.
             assert b"".join(chunks).endswith(b"... and more\n\n")
 
     asyncio.run(work())

@@ -59,6 +59,7 @@ def test_event_precedes_any_reply_that_reflects_the_change() -> None:
 
 def test_many_persistent_watchers_get_the_events_of_one_batch_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "_DELIVERIES_PER_WORK_UNIT", 1)
+    monkeypatch.setattr(watches, "_SENT_BYTES_PER_DELIVERY", 32)
     paths = [b"/%03d" % number for number in range(300)]
 
     async def work() -> None:
