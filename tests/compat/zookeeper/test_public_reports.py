@@ -180,7 +180,8 @@ def test_replace_is_refused_by_a_server_that_compares_only_versions(endpoint: st
     async def replace() -> None:
         async with ZooKeeperKVClient(f"zookeeper://{endpoint}", "test") as client:
             await client.put("/replaced", "old")
-            assert (entry := await client.get("/replaced")) is not None
+            entry = await client.get("/replaced")
+            assert entry is not None
             with pytest.raises(Refused, match="only a Quorate server"):
                 await client.replace(entry, "new")
             assert await client.get("/replaced") == entry
