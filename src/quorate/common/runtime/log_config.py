@@ -4,8 +4,18 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import threading
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from queue import SimpleQueue
+from typing import Final
+
+MAX_BACKLOG_BYTES: Final = 1 << 20
+WRITE_WAIT_S: Final = 0.01
+"""How long the caller waits for its line, so that the line is normally written before the process can be killed."""
+FLUSH_WAIT_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,14 +28,66 @@ class LogConfig:
     """Either `text`, or `json` for one JSON object per line."""
 
 
-def configure_logging(config: LogConfig, node_id: int) -> None:
-    """Configure the root logger of this process, labeling every line with `node_id`."""
+def configure_logging(config: LogConfig, node_id: int, handler: logging.Handler | None = None) -> None:
+    """Configure the root logger of this process, labeling every line with `node_id`. The default `handler` blocks."""
     text_format = f"%(asctime)s.%(msecs)03d %(levelname)-7s node-{node_id} %(name)s: %(message)s"
-    handler = logging.StreamHandler()
+    handler = handler or logging.StreamHandler()
     handler.setFormatter(
         _JsonFormatter(node_id) if config.format == "json" else logging.Formatter(text_format, "%Y-%m-%d %H:%M:%S")
     )
     logging.basicConfig(level=config.level.upper(), handlers=[handler])
+
+
+class NonBlockingHandler(logging.Handler):
+    """Writes to standard error on a thread, and drops lines if too many are waiting.
+
+    A write blocks while the reader of a pipe is stalled or the disk of a log file hangs. On the event loop, it would
+    stop the node, and all nodes at once if they share a log collector.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._queue: SimpleQueue[tuple[bytes, threading.Event]] = SimpleQueue()
+        self._queued_bytes = 0
+        self._written_bytes = 0
+        """Only the thread changes this total, so it needs no lock."""
+        self._dropped_count = 0
+        threading.Thread(target=self._write_forever, name="log-writer", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        backlog_bytes = self._queued_bytes - self._written_bytes
+        if backlog_bytes >= MAX_BACKLOG_BYTES:
+            self._dropped_count += 1
+            return
+        try:
+            self._enqueue(f"{self.format(record)}\n", 0 if backlog_bytes else WRITE_WAIT_S)
+        except Exception:
+            self.handleError(record)
+
+    def flush(self) -> None:
+        """Wait a limited time for the queued lines. `logging` calls this when the process exits."""
+        self._enqueue("", FLUSH_WAIT_S)
+
+    def _enqueue(self, text: str, wait_s: float) -> None:
+        if self._dropped_count:
+            message = f"dropped {self._dropped_count} log messages, because standard error was blocked"
+            notice = logging.LogRecord(__name__, logging.WARNING, "", 0, message, None, None)
+            text, self._dropped_count = f"{self.format(notice)}\n{text}", 0
+        data, written = text.encode(errors="backslashreplace"), threading.Event()
+        self._queued_bytes += len(data)
+        self._queue.put((data, written))
+        written.wait(wait_s)
+
+    def _write_forever(self) -> None:
+        while True:
+            data, written = self._queue.get()
+            rest = data
+            # `sys.stderr` has a lock, which a blocked write would still hold when the interpreter exits.
+            with suppress(OSError):
+                while rest:
+                    rest = rest[os.write(2, rest) :]
+            self._written_bytes += len(data)
+            written.set()
 
 
 class _JsonFormatter(logging.Formatter):
