@@ -6,6 +6,7 @@ import asyncio
 import socket
 import threading
 import urllib.request
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,34 @@ def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
         finally:
             server.shutdown()
     assert keys == ["first"]
+
+
+@pytest.mark.parametrize("through_proxy", [False, True])
+@pytest.mark.parametrize(("scheme", "start"), [("http", b"HTTP/1.1 200 OK\r\nx: "), ("https", b"\x16\x03\x03\x40\x00")])
+def test_attempt_times_out_although_the_server_keeps_sending(
+    scheme: str, start: bytes, through_proxy: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression test: six such responses stopped all later requests of their queue forever."""
+    done = threading.Event()
+
+    def respond_slowly() -> None:
+        with suppress(OSError), server.accept()[0] as connection:
+            connection.sendall(start)
+            while not done.wait(0.02):
+                connection.sendall(b"x")
+
+    monkeypatch.setattr("quorate.objects.worker.outbound.POST_TIMEOUT_S", 0.3)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        monkeypatch.setattr(urllib.request, "getproxies", lambda: {scheme: address} if through_proxy else {})
+        monkeypatch.setattr(urllib.request, "proxy_bypass", lambda host: False)
+        threading.Thread(target=respond_slowly, daemon=True).start()
+        url = f"{scheme}://{'203.0.113.1' if through_proxy else address}/"
+        try:
+            with pytest.raises(OutboundError, match=r"no response was received within 0\.3 s"):
+                send_request(OutboundRequest(1, url, b"", ()))
+        finally:
+            done.set()
 
 
 async def _post(request: OutboundRequest) -> int:

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import http.client
 import socket
+import threading
+import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -26,6 +28,7 @@ from quorate.objects.model.outbound import HEADER_VALUE, MAX_HEADER_BYTES, Secre
 from quorate.objects.protocol.messages import OutboundRequest
 
 POST_TIMEOUT_S: Final = 30.0
+"""The limit for a whole attempt. Only the resolver, which has its own timeouts, cannot be interrupted."""
 
 
 class OutboundError(Exception):
@@ -55,15 +58,66 @@ def send_request(outbound: OutboundRequest) -> int:
     headers = {"content-type": "application/json"}
     for name, value in decode_headers(outbound.headers).items():
         headers[name] = _read_secret(value, outbound.secrets_dir) if isinstance(value, Secret) else value
+    with _Deadline(POST_TIMEOUT_S) as deadline:
+        return _post(outbound, headers, deadline)
+
+
+class _Deadline:
+    """Ends an attempt's connection at a fixed time, and then raises `OutboundError` on leaving its `with` block.
+
+    A socket's timeout applies to each read, so a server that sends a byte now and then could hold a thread forever.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._end_s = time.monotonic() + timeout_s
+        self._watched: tuple[socket.socket, threading.Timer] | None = None
+
+    @property
+    def remaining_s(self) -> float:
+        return max(self._end_s - time.monotonic(), 0.001)
+
+    def watch(self, connection: socket.socket) -> None:
+        duplicate = connection.dup()  # TLS detaches the original.
+
+        def interrupt() -> None:
+            with suppress(OSError):
+                duplicate.shutdown(socket.SHUT_RDWR)
+
+        timer = threading.Timer(self.remaining_s, interrupt)
+        try:
+            timer.start()
+        except RuntimeError as error:
+            duplicate.close()
+            raise OSError(str(error)) from None
+        self._watched = duplicate, timer
+
+    def __enter__(self) -> _Deadline:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+        if self._watched is not None:
+            duplicate, timer = self._watched
+            timer.cancel()
+            timer.join()
+            duplicate.close()
+        # `http.client` takes the end of the connection for the end of the headers, so even a status is not reliable.
+        if error_type in (None, OutboundError) and time.monotonic() >= self._end_s:
+            raise OutboundError(f"no response was received within {self._timeout_s:g} s") from None
+
+
+def _post(outbound: OutboundRequest, headers: dict[str, str], deadline: _Deadline) -> int:
     try:
         # urllib honors the proxy and certificate settings in the environment variables.
-        handlers: list[urllib.request.BaseHandler] = []
+        handlers: list[urllib.request.BaseHandler]
         if _uses_proxy(outbound.url):
             _check_proxied(outbound.policy, outbound.url)
+            handlers = [_ConnectingHandler(partial(_connect, None, deadline))]
         else:
-            handlers = [_CheckedHandler(outbound.policy), urllib.request.ProxyHandler({})]
+            connect = partial(_connect, outbound.policy, deadline)
+            handlers = [_ConnectingHandler(connect), urllib.request.ProxyHandler({})]
         request = urllib.request.Request(outbound.url, outbound.body, headers, method="POST")
-        with urllib.request.build_opener(_NoRedirects, *handlers).open(request, timeout=POST_TIMEOUT_S) as response:
+        with urllib.request.build_opener(_NoRedirects, *handlers).open(request) as response:
             return int(response.status)
     except urllib.error.HTTPError as error:
         error.close()
@@ -117,35 +171,46 @@ def _check_proxied(policy: OutboundPolicy, url: str) -> None:
     policy.check_proxied(host, port)
 
 
-def _connect(policy: OutboundPolicy, target: tuple[str, int], timeout_s: float, source: object) -> socket.socket:
-    """Replace `socket.create_connection`, and try only the addresses that the policy allows."""
+def _connect(
+    policy: OutboundPolicy | None, deadline: _Deadline, target: tuple[str, int], *options: object
+) -> socket.socket:
+    """Replace `socket.create_connection`, and try only the addresses that the policy allows. A proxy has no policy."""
     host, port = target
-    addresses, resolved = _resolve(host), _resolve_existing(policy.names_to_resolve(port))
+    addresses, resolved = _resolve(host), _resolve_existing(policy.names_to_resolve(port) if policy else ())
     failures: list[Exception] = []
-    for address in addresses:
+    for number, address in enumerate(addresses, 1):
         try:
-            return socket.create_connection(
-                (policy.check(host, address, port, resolved, is_local_address), port), timeout_s
-            )
+            allowed = policy.check(host, address, port, resolved, is_local_address) if policy else address
+            # An address that drops packets must leave time for the others.
+            timeout_s = deadline.remaining_s / (1 if number == len(addresses) else 2)
+            connection = socket.create_connection((allowed, port), timeout_s)
         except DestinationRefused as refusal:
             failures.append(refusal)
         except OSError as error:
             failures.insert(0, error)  # An allowed address may answer a retry.
+        else:
+            try:
+                connection.settimeout(deadline.remaining_s)
+                deadline.watch(connection)
+            except OSError:
+                connection.close()
+                raise
+            return connection
     raise failures[0]
 
 
-class _CheckedHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
+class _ConnectingHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler):
     """Opens connections with `_connect`. TLS still verifies the name in the URL."""
 
-    def __init__(self, policy: OutboundPolicy) -> None:
+    def __init__(self, connect: Callable[..., socket.socket]) -> None:
         super().__init__()
-        self._policy = policy
+        self._connect = connect
 
     def do_open(self, http_class: Any, req: urllib.request.Request, **options: Any) -> http.client.HTTPResponse:
         def create_connection(*args: Any, **kwargs: Any) -> Any:
             connection = http_class(*args, **kwargs)
             assert hasattr(connection, "_create_connection"), "http.client would bypass the policy"
-            connection._create_connection = partial(_connect, self._policy)
+            connection._create_connection = self._connect
             return connection
 
         return super().do_open(create_connection, req, **options)
