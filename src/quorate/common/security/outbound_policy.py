@@ -23,7 +23,8 @@ _IsLocal: TypeAlias = Callable[[_IpAddress], bool]
 
 _NAME: Final = re.compile(r"(\*\.)?([a-z0-9_-]+\.)*[a-z0-9_-]*[a-z][a-z0-9_-]*")
 _DESTINATION: Final = re.compile(r"(?:\[([^]]+)\]|([^:*]+))(?::([0-9]{1,5}))?")
-_NAT64: Final = IPv6Network("64:ff9b::/96")
+_NAT64: Final = (IPv6Network("64:ff9b::/96"), IPv6Network("64:ff9b:1::/48"))
+"""The well-known prefix, and the range from which networks take a /96 prefix to reach private addresses (RFC 8215)."""
 _METADATA_NETWORKS: Final = tuple(
     ip_network(network)
     for network in (
@@ -213,7 +214,7 @@ def _normalize(text: str) -> _IpAddress:
 
 def _final_target(address: _IpAddress) -> _IpAddress:
     """Return the address for comparisons: without a zone, and as a NAT64 gateway translates it."""
-    return ip_address(address.packed[-4:] if address in _NAT64 else address.packed)
+    return ip_address(address.packed[-4:] if any(address in prefix for prefix in _NAT64) else address.packed)
 
 
 def _addresses_of(host: str, resolved: Mapping[str, Sequence[str]]) -> list[_IpAddress]:
