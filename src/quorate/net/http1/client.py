@@ -135,7 +135,7 @@ class HttpConnection:
         *,
         truncate: bool = False,
     ) -> None:
-        """A body of more than `max_body_bytes` is an error, or with `truncate` is returned without the unread rest."""
+        """A body that exceeds `max_body_bytes` or breaks off is an error. With `truncate`, its start is returned."""
         self.writer = writer
         self.is_reusable = False
         """Whether the connection can carry another request."""
@@ -164,7 +164,9 @@ class HttpConnection:
         If the status is 200, `on_data` receives the body in chunks, without a size limit, and none is returned.
         """
         self.is_reusable = False
-        fields = [*headers.items(), ("content-length", str(len(body)))]
+        fields = [*headers.items()]
+        if body or method not in ("GET", "HEAD"):  # Some servers refuse these with a length (RFC 9110, section 8.6).
+            fields.append(("content-length", str(len(body))))
         request_line = f"{method} {path} HTTP/1.1"
         if len(body) <= READ_BYTES:
             self.writer.write(encode_head(request_line, fields) + body)
@@ -181,7 +183,12 @@ class HttpConnection:
             return response
         # h11 can only parse the response if it has seen the request.
         parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=READ_BYTES)
-        for event in (h11.Request(method=method, target=path, headers=fields), h11.Data(data=body), h11.EndOfMessage()):
+        encoded = [(name.encode(), value.encode("latin-1")) for name, value in fields]
+        for event in (
+            h11.Request(method=method, target=path, headers=encoded),
+            h11.Data(data=body),
+            h11.EndOfMessage(),
+        ):
             parser.send(event)
         parser.receive_data(data)
         return await self._read_response(parser, on_data)
@@ -209,10 +216,14 @@ class HttpConnection:
     async def _read_response(self, parser: h11.Connection, on_data: Callable[[bytes], object] | None) -> ClientResponse:
         status, headers, body = 0, {}, bytearray()
         while True:
-            event = parser.next_event()
-            if event is h11.NEED_DATA:
-                parser.receive_data(await self._read())
-            elif isinstance(event, h11.Response):
+            try:
+                while (event := parser.next_event()) is h11.NEED_DATA:
+                    parser.receive_data(await self._read())
+            except (h11.RemoteProtocolError, ConnectionResetError):
+                if not (status and self._truncate):
+                    raise
+                break
+            if isinstance(event, h11.Response):
                 status = event.status_code
                 headers = {name.decode("ascii"): value.decode("latin-1") for name, value in event.headers}
             elif isinstance(event, h11.Data) and on_data is not None and status == 200:

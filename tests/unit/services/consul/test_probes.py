@@ -6,6 +6,7 @@ import asyncio
 import socket
 import threading
 from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -28,6 +29,8 @@ RESPONSES = {
     b"/upgrade": b"HTTP/1.1 101 Switching\r\nupgrade: other\r\n\r\n",
     b"/garbage": b"\0\1\2\r\n\r\n",
     b"/silent": b"",
+    b"/stalled": b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok",
+    b"/umlaut": "HTTP/1.1 302 Moved\r\nlocation: /ü\r\ncontent-length: 0\r\n\r\n".encode(),
 }
 
 
@@ -86,12 +89,54 @@ def probe(
         ("/upgrade", {"headers": {"Upgrade": ["other"]}}, "critical", "another protocol"),
         ("/garbage", {}, "critical", "GET http://localhost"),
         ("/silent", {"timeout_s": 0.05}, "critical", "timeout"),
+        ("/stalled", {"timeout_s": 0.05}, "critical", "timeout"),
+        ("/echo", {}, "passing", "connection: close\r\n\r\n"),
+        ("/echo", {"method": "POST"}, "passing", "content-length: 0"),
+        ("/echo", {"headers": {"X-Test": ["Zürich €"]}}, "passing", "x-test: Zürich €"),
+        ("/endless", {"headers": {"X-Test": ["Zürich "]}}, "passing", "xxx"),
+        ("/umlaut", {}, "passing", "GET /%C3%BC HTTP"),
     ],
 )
 def test_outcome(path: str | None, options: dict[str, Any], status: str, text: str) -> None:
     outcome = probe(path, **options)
     assert outcome.status == status and text in outcome.output
     assert len(outcome.output) < MAX_OUTPUT_BYTES + 100
+
+
+@pytest.mark.parametrize(
+    ("response", "resets", "status"),
+    [
+        (b"HTTP/1.0 200 OK\r\n\r\nok", True, "passing"),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok", False, "passing"),
+        (b"HTTP/1.0 200 OK\r\n", False, "critical"),
+    ],
+)
+def test_status_decides_if_the_body_breaks_off(response: bytes, resets: bool, status: str) -> None:
+    """A minimal server causes a reset if it closes the connection without reading the request."""
+
+    async def run() -> Outcome | None:
+        reader = asyncio.StreamReader()
+        reader.feed_data(response)
+        reader.feed_eof()
+        if resets:
+            reader.read = AsyncMock(side_effect=[response, ConnectionResetError()])  # type: ignore[method-assign]
+        with patch("asyncio.open_connection", return_value=(reader, Mock())):
+            return await run_probe(HttpProbe("http://127.0.0.1/"), 10, Resolver(OutboundPolicy), no_pace)
+
+    outcome = asyncio.run(run())
+    assert outcome is not None and outcome.status == status
+
+
+def test_address_that_drops_packets_leaves_time_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def open_connection(address: str, **options: Any) -> tuple[Mock, Mock]:
+        if address == "2001:db8::1":
+            await asyncio.Event().wait()
+        return Mock(), Mock()
+
+    monkeypatch.setattr(asyncio, "open_connection", open_connection)
+    resolver = Mock(resolve=AsyncMock(return_value=["2001:db8::1", "203.0.113.1"]))
+    outcome = asyncio.run(run_probe(TcpProbe("dual-stack.example:80"), 2, resolver, no_pace))
+    assert outcome is not None and outcome.status == "passing"
 
 
 @pytest.mark.parametrize(

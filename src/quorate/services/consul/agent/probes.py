@@ -43,7 +43,9 @@ MAX_NAME_CHARS: Final = 253
 MAX_LABEL_CHARS: Final = 63
 """The limits of DNS. Python checks them only after it has encoded a name as Punycode, which takes quadratic time."""
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
-_DEFAULT_HEADERS: Final = MappingProxyType({"user-agent": "Consul Health Check", "accept": "text/plain, text/*, */*"})
+_DEFAULT_HEADERS: Final = MappingProxyType(
+    {"user-agent": "Consul Health Check", "accept": "text/plain, text/*, */*", "connection": "close"}
+)
 _FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "expect"})
 _ORIGIN_HEADERS: Final = frozenset({"authorization", "cookie", "host"})
 """The header fields that a redirect to another server must not receive."""
@@ -54,6 +56,8 @@ _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, err
 
 Pace: TypeAlias = Callable[[int], Awaitable[None]]
 """Waits until the scheduler has time for this much work."""
+_Streams: TypeAlias = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+_Connect: TypeAlias = Callable[[str, int, ssl.SSLContext | None, str], Awaitable[_Streams]]
 
 
 class Outcome(NamedTuple):
@@ -116,10 +120,11 @@ class _ProbeConnection(HttpConnection):
 async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Resolver, pace: Pace) -> Outcome | None:
     """Return the outcome of one probe, or None if this node lacks the resources to perform it."""
     try:
+        connect = partial(_connect, resolver, asyncio.get_running_loop().time() + timeout_s)
         async with asyncio.timeout(timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _probe_http(probe, resolver, pace)
-            return await _probe_tcp(probe, resolver)
+                return await _probe_http(probe, connect, pace)
+            return await _probe_tcp(probe, connect)
     except TimeoutError:
         problem = f"timeout after {timeout_s:g}s"
     except OSError as error:
@@ -132,31 +137,32 @@ async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Res
     return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
 
 
-async def _probe_tcp(probe: TcpProbe, resolver: Resolver) -> Outcome:
+async def _probe_tcp(probe: TcpProbe, connect: _Connect) -> Outcome:
     target = urlsplit(f"//{probe.address}")
     if target.port is None:
         raise ValueError("missing port in address")
-    _, writer = await _connect(target.hostname or "localhost", target.port, None, "", resolver)
+    _, writer = await connect(target.hostname or "localhost", target.port, None, "")
     writer.transport.abort()
     return Outcome("passing", f"TCP connect {probe.address}: Success")
 
 
-async def _probe_http(probe: HttpProbe, resolver: Resolver, pace: Pace) -> Outcome:
+async def _probe_http(probe: HttpProbe, connect: _Connect, pace: Pace) -> Outcome:
     if not all(map(_TOKEN.fullmatch, (probe.method, *probe.headers))):
         raise ValueError("invalid method or header name")
     headers = dict(_DEFAULT_HEADERS)
     for name, values in probe.headers.items():
         if name.lower() not in _FRAMING_HEADERS:
-            headers[name.lower()] = ", ".join(values)
+            headers[name.lower()] = ", ".join(values).strip(" \t").encode().decode("latin-1")  # Send UTF-8.
     url, request = urlsplit(probe.url), probe
     for _ in range(MAX_REDIRECTS + 1):
-        response = await _exchange(url, request, headers, resolver, pace)
+        response = await _exchange(url, request, headers, connect, pace)
         if response.status not in _REDIRECTS or "location" not in response.headers or not probe.follow_redirects:
             status = "passing" if 200 <= response.status < 300 else "warning" if response.status == 429 else "critical"
             body = response.body[:MAX_OUTPUT_BYTES].decode(errors="replace")
             status_line = f"{response.status} {responses.get(response.status, '')}"
             return Outcome(status, f"HTTP {probe.method} {_redact(probe.url)}: {status_line} Output: {body}")
-        previous, url = url, urlsplit(urljoin(url.geturl(), response.headers["location"]))
+        location = response.headers["location"].encode("latin-1").decode(errors="replace")
+        previous, url = url, urlsplit(urljoin(url.geturl(), location))
         if url.hostname != previous.hostname:
             headers = {name: value for name, value in headers.items() if name not in _ORIGIN_HEADERS}
             request = request._replace(server_name="")
@@ -166,7 +172,7 @@ async def _probe_http(probe: HttpProbe, resolver: Resolver, pace: Pace) -> Outco
 
 
 async def _exchange(
-    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], resolver: Resolver, pace: Pace
+    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], connect: _Connect, pace: Pace
 ) -> ClientResponse:
     if url.scheme not in ("http", "https") or not url.hostname:
         raise ValueError("expected a URL that starts with http:// or https:// and names a host")
@@ -176,7 +182,7 @@ async def _exchange(
         credentials = unquote(f"{url.username}:{url.password or ''}").encode()
         fields["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
     target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="!$%&'()*+,/:;=?@[]")
-    reader, writer = await _connect(url.hostname, url.port or (443 if tls else 80), tls, probe.server_name, resolver)
+    reader, writer = await connect(url.hostname, url.port or (443 if tls else 80), tls, probe.server_name)
     try:
         connection = _ProbeConnection(reader, writer, pace)
         return await connection.exchange_paced(probe.method, target, {**fields, **headers}, probe.body)
@@ -185,8 +191,8 @@ async def _exchange(
 
 
 async def _connect(
-    host: str, port: int, tls: ssl.SSLContext | None, server_name: str, resolver: Resolver
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    resolver: Resolver, deadline_s: float, host: str, port: int, tls: ssl.SSLContext | None, server_name: str
+) -> _Streams:
     """Connect to the first address of `host` that is allowed and accepts the connection."""
     server_hostname = (server_name or host) if tls else None
     for name in (host.removesuffix("."), (server_hostname or "").removesuffix(".")):
@@ -195,8 +201,9 @@ async def _connect(
     connect = partial(asyncio.open_connection, port=port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname)
     *others, last = await resolver.resolve(host, port)
     for address in others:
-        with suppress(OSError):
-            return await connect(address)
+        with suppress(OSError):  # An address that drops packets must leave time for the others.
+            async with asyncio.timeout((deadline_s - asyncio.get_running_loop().time()) / 2):
+                return await connect(address)
     return await connect(last)
 
 
