@@ -602,6 +602,12 @@ def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
         "Client requests that failed, by the API's error code and by who is at fault (client, server).",
         labels=["service", "operation", "code", "fault"],
     )
+    # Prometheus cannot see the errors with which a series first appears, and a short outage may have no others.
+    failures = CounterMetricFamily(
+        "quorate_request_failures",
+        "Client requests that failed through the server's fault. Unlike the errors by code, this series starts at 0.",
+        labels=["service"],
+    )
     for service, requests in metrics.requests.items():
         for operation in requests.used_operations():
             labels = [service, operation.name, str(operation.is_long_running).lower()]
@@ -613,6 +619,7 @@ def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
                 counts[service, operation.name, code, "server" if is_server_fault else "client"] += count
         for error_labels, count in counts.items():
             errors.add_metric(error_labels, count)
+        failures.add_metric([service], sum(count for key, count in counts.items() if key[-1] == "server"))
     round_trips = HistogramMetricFamily(
         "quorate_peer_round_trip_seconds",
         "Round-trip time to the peer, including queued messages and both event loops. It is measured every second.",
@@ -620,4 +627,4 @@ def _latency_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
     )
     for peer, histogram in metrics.peer_round_trips.items():
         round_trips.add_metric([str(peer)], histogram.buckets(), histogram.sum_s)
-    yield from (durations, errors, round_trips)
+    yield from (durations, errors, failures, round_trips)

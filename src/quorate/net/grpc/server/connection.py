@@ -497,7 +497,7 @@ class ServerConnection(asyncio.Protocol):
         """End the call with an error status."""
         block = encode_trailers(code, message) if call.headers_sent else encode_trailers_only(code, message)
         self._large_responses.end_stream(call.stream_id, block)
-        count_failure(call.operation, code, call.received_s)
+        count_failure(call.operation, code, call.received_s, message)
         self._end_call(call)
 
     def finish(self, call: ServerCall) -> None:

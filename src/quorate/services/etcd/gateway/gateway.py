@@ -139,7 +139,7 @@ class Gateway:
             await self._wait_for_time(REQUEST_COST_US + 3 * elements + len(request.body) // 100)
             return await (self._call_streaming if route.server_streaming else self._call_unary)(method, route, request)
         except GrpcError as error:
-            count_failure(operation, error.code, received_s)
+            count_failure(operation, error.code, received_s, error.message)
             return _error_response(error)
         except asyncio.CancelledError:
             count_failure(operation, Code.CANCELLED, received_s)
@@ -194,7 +194,7 @@ class Gateway:
             )
             response = await call.next_response()
         except GrpcError as error:
-            count_failure(self._operations[route.method], error.code, received_s)
+            count_failure(self._operations[route.method], error.code, received_s, error.message)
             return Response(
                 HTTP_STATUS_BY_CODE.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR),
                 JSON_CONTENT_TYPE,
