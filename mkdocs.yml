@@ -131,6 +131,7 @@ nav:
       - operations/access-control.md
       - operations/outbound.md
       - operations/zookeeper-acls.md
+      - operations/consul-acls.md
       - operations/monitor.md
       - operations/service-levels.md
       - operations/doctor.md
