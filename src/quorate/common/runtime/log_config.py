@@ -13,7 +13,7 @@ from queue import SimpleQueue
 from typing import Final
 
 MAX_BACKLOG_BYTES: Final = 1 << 20
-WRITE_WAIT_S: Final = 0.01
+WRITE_WAIT_S: Final = 0.05
 """How long the caller waits for its line, so that the line is normally written before the process can be killed."""
 FLUSH_WAIT_S: Final = 2.0
 
