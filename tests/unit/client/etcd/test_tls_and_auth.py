@@ -170,13 +170,12 @@ def test_invalid_token_is_renewed_for_calls_and_watches(auth_server: AuthServer)
     async def main() -> None:
         await auth_server.enable_auth()
         async with EtcdClient(auth_server.endpoints, Random(1), user="root", password="secret") as client:
-            await client.put(PutRequest(key=b"k", value=b"0"))
-            await auth_server.invalidate_tokens()
             await client.put(PutRequest(key=b"k", value=b"1"))
-            await auth_server.invalidate_tokens()  # This would end a watch that was already open.
+            await auth_server.invalidate_tokens()
             watch = client.watch(WatchCreateRequest(key=b"k"))
             response = await anext(watch)
             assert (response.created, response.canceled) == (True, False)
+            await auth_server.invalidate_tokens()
             await client.put(PutRequest(key=b"k", value=b"2"))
             assert (await anext(watch)).events[0].kv.value == b"2"
 
