@@ -51,18 +51,18 @@ class AuthenticatedUser:
 class StreamAuthenticator:
     """Authenticates the user of a long-lived stream once, and provides that user's current permissions.
 
-    A client cannot replace the token of an open stream, so the stream outlives the token's expiry. It does not outlive
-    the user or the user's password.
+    A client cannot replace the token of an open stream, so the stream outlives the token, whether that expires or
+    authentication is disabled and enabled again. It does not outlive the user or the user's password.
     """
 
-    __slots__ = ("_authenticator", "_call", "_credentials", "_name")
+    __slots__ = ("_authenticator", "_call", "_name", "_password")
 
     def __init__(self, authenticator: Authenticator, call: Call) -> None:
         self._authenticator = authenticator
         self._call = call
         self._name = ""
         """Empty until a token has been accepted."""
-        self._credentials: tuple[bytes, int] | None = None
+        self._password: bytes | None = None
         # The token may expire before the first request. An invalid token is reported at that request.
         with suppress(EtcdRequestError):
             self.permissions_if_enabled()
@@ -76,26 +76,25 @@ class StreamAuthenticator:
         auth_store = self._authenticator.auth_store
         if not auth_store.enabled:
             return None
-        if self._name and self._credentials == self._credentials_of(self._name):
+        if self._name and self._password == self._password_of(self._name):
             self._authenticator.renew(self._call)
             return auth_store.permissions_for(self._name, auth_store.revision)
         permissions = self._authenticator.permissions(self._call)
-        credentials = self._credentials_of(permissions.name)
+        password = self._password_of(permissions.name)
         # A JWT from before the last change of users or roles may be older than the current password.
-        if credentials is not None and permissions.key_error is not EtcdError.AUTH_REVISION_OLD:
-            self._name, self._credentials = permissions.name, credentials
+        if password is not None and permissions.key_error is not EtcdError.AUTH_REVISION_OLD:
+            self._name, self._password = permissions.name, password
         return permissions
 
     def is_revoked(self) -> bool:
         """Return whether the stream had a user who has since been deleted, or whose password has been replaced."""
         with suppress(EtcdRequestError):
             self.permissions_if_enabled()  # A certificate remains valid after a change of the password.
-        return bool(self._name) and self._credentials != self._credentials_of(self._name)
+        return bool(self._name) and self._password != self._password_of(self._name)
 
-    def _credentials_of(self, name: str) -> tuple[bytes, int] | None:
-        auth_store = self._authenticator.auth_store
-        user = auth_store.users.get(name)
-        return None if user is None else (user.password, auth_store.state.enabled_revision)
+    def _password_of(self, name: str) -> bytes | None:
+        user = self._authenticator.auth_store.users.get(name)
+        return None if user is None else user.password
 
 
 class Authenticator:

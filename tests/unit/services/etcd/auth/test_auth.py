@@ -120,6 +120,33 @@ def test_revoking_permission_cancels_only_affected_watch(frontends: ClusterHarne
     assert (rejected.watch_id, rejected.canceled, rejected.cancel_reason) == (-1, True, ended.cancel_reason)
 
 
+@pytest.mark.parametrize("cause", ["expiry", "auth restart"])
+def test_watch_outlives_its_token_but_not_the_password(
+    frontends: ClusterHarness, anonymous: AuthClient, cause: str
+) -> None:
+    anonymous.add_user("ann", (READ, *PREFIX_A))
+    root = anonymous.enable_auth()
+    ann = anonymous.log_in("ann", "secret")
+    watches = WatchCall(frontends, token=ann.token)
+    watches.create(b"a/1")
+    if cause == "expiry":
+        group = frontends.cluster.nodes[0].group
+        now_ms = group.now_ms
+        group.now_ms = lambda: now_ms() + 2_000 * OPTIONS.auth_token_ttl_s  # type: ignore[method-assign]
+        wait_some_ticks(frontends)
+    else:
+        root.call_all(pb.AuthDisableRequest(), pb.AuthEnableRequest())
+    assert ann.call(pb.RangeRequest(key=b"a/1")) is EtcdError.INVALID_TOKEN
+    root = anonymous.log_in("root", "secret")
+    root.call_all(pb.AuthRoleAddRequest(name="unrelated"), pb.PutRequest(key=b"a/1"))
+    assert watches.response().events[0].kv.key == b"a/1"
+
+    new_password = pb.AuthUserChangePasswordRequest(name="ann", password="other")
+    root.call_all(pb.AuthDisableRequest(), new_password, pb.AuthEnableRequest())
+    with pytest.raises(grpc.RpcError, match="invalid auth token"):
+        watches.response()
+
+
 def test_enabling_auth_ends_anonymous_watches(frontends: ClusterHarness, anonymous: AuthClient) -> None:
     watches = WatchCall(frontends)
     watches.create(b"a")
