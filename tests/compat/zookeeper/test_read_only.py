@@ -25,7 +25,7 @@ def test_isolated_node_serves_reads_across_a_restart_until_the_quorum_returns(cl
         owner.create("/secret", b"", acl=[make_digest_acl("user", "password", all=True)])
         session = owner.client_id
         conf = eventually(lambda: "membership: \n" in (text := owner.command(b"conf")) and text, "conf lists members")
-        assert f"\ndataDir={survivor.data}\n" in str(conf)
+        assert str(survivor.data) not in str(conf)
         assert all(f"\nserver.{node.node}={node.peer}:" in str(conf) for node in cluster.nodes)
         for node in others:
             node.kill()

@@ -73,6 +73,7 @@ class Cluster(FakeLog):
                     lease_margin_ms,
                     audit=audit,
                     quota=StorageQuota(quota_bytes),
+                    data_dir="/var/lib/quorate",
                 ),
             )
 

@@ -15,6 +15,7 @@ FOUR_LETTER_COMMANDS: Final = (
     *("conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro"),
     *("mntr", "ruok", "srst", "srvr", "stat", "stmk", "wchc", "wchp", "wchs"),
 )
+DEFAULT_FOUR_LETTER_COMMANDS: Final = ("conf", "dirs", "envi", "gtmk", "hash", "mntr", "ruok", "wchs")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +48,10 @@ class ZooKeeperConfig(ServiceConfig):
     """The users for SASL DIGEST-MD5: a file with `NAME PASSWORD` on each line, or a ZooKeeper server's JAAS file. It is
     reloaded when it changes.
     """
-    four_letter_commands: tuple[str, ...] = ("conf", "dirs", "envi", "gtmk", "hash", "mntr", "ruok", "wchs")
+    four_letter_commands: tuple[str, ...] = DEFAULT_FOUR_LETTER_COMMANDS
     """The four-letter commands that any client may run, or `*` for all (ZooKeeper's `4lw.commands.whitelist`). `srvr`
     and `isro` are always allowed. The default omits those that reveal znodes, sessions or clients, or change anything.
+    With the default, `conf` omits the data directory. With any other list that allows it, `conf` shows the directory.
     Without `conf`, the `quorate` command cannot find the admin listener through the ZooKeeper port.
     """
     reconfig_enabled: bool = False

@@ -28,7 +28,7 @@ from quorate.common.runtime.steps import TURN_WORK
 from quorate.net.listener import BACKLOG
 from quorate.net.wire.admin import GroupStatus
 from quorate.services.api import FrontendConfig, Group
-from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.services.zookeeper.config import DEFAULT_FOUR_LETTER_COMMANDS, ZooKeeperConfig
 from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
@@ -230,12 +230,14 @@ def _conf(server: ServerView) -> Iterator[str]:
     config, node, status = server.config, server.group.node_id, server.group.describe()
     members = config.cluster.members() if config.cluster is not None else ()
     peer_port = next((member.address.rpartition(":")[2] for member in members if member.node == node), "")
+    # ZooKeeper reveals paths only to an operator's own list. Here, `conf` is also on by default, for `adminEndpoint`.
+    data_dir = "" if server.settings.four_letter_commands == DEFAULT_FOUR_LETTER_COMMANDS else config.data_dir
     settings = {
         "clientPort": config.port,
         "secureClientPort": -1 if config.credentials is None else config.port,
-        "dataDir": config.data_dir,
+        "dataDir": data_dir,
         "dataDirSize": status.snapshot_bytes,
-        "dataLogDir": config.data_dir,
+        "dataLogDir": data_dir,
         "dataLogSize": config.wal_size_bytes(),
         "tickTime": config.heartbeat_interval_ms,
         "maxClientCnxns": config.connections.limit(config.limits.max_connections),

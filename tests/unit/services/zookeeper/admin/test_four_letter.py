@@ -237,6 +237,24 @@ def test_allow_list_refuses_other_commands(allowed: tuple[str, ...], monkeypatch
     on_simulated_loop(work)
 
 
+@pytest.mark.parametrize("allowed", [ZooKeeperConfig().four_letter_commands, ("conf",), ("*",)])
+def test_paths_are_revealed_only_if_enabled(allowed: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frontend_cluster, "SETTINGS", replace(frontend_cluster.SETTINGS, four_letter_commands=allowed))
+
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await open_client_with_lock_and_watches(cluster)
+            outputs = [await send_command(cluster.endpoints[0], w.encode() + bytes(8)) for w in FOUR_LETTER_COMMANDS]
+            output = "\n".join(outputs)
+            assert "\nadminEndpoint=" in output
+            if allowed == ZooKeeperConfig().four_letter_commands:
+                assert not re.search(r"[\s=]/", output)
+            else:
+                assert "\ndataDir=/var/lib/quorate\n" in output
+
+    on_simulated_loop(work)
+
+
 def test_unknown_command_in_the_allow_list_is_a_configuration_error() -> None:
     [(key, value, _)] = ZooKeeperConfig(four_letter_commands=("ruok", "kill")).problems(1 << 20)
     assert (key, value) == ("zookeeper.four_letter_commands", "kill")
