@@ -74,7 +74,7 @@ def run(cluster: Cluster, directory: Path, command: str, name: str = "operator-a
     )
 
 
-def test_every_listener_drops_only_the_revoked_certificate(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_every_listener_drops_only_revoked_and_expired_certificates(make_cluster: MakeCluster, tmp_path: Path) -> None:
     code, directory = Path(__file__).parents[2] / "examples/shop/shop.py", tmp_path / "certs"
     cluster = make_cluster(1, settings={"objects": {"code": str(code)}}, services=SERVICES)
     start_with_tls(cluster, directory)
@@ -98,6 +98,13 @@ def test_every_listener_drops_only_the_revoked_certificate(make_cluster: MakeClu
         connect(address, directory, "operator-ann").close()
         with pytest.raises(OSError):
             connect(address, directory, "operator-eve")
+    certs(directory, "operator", "bob")
+    path = directory / "operator-bob.pem"
+    path.write_bytes(with_validity(directory, load_certificate(path), -1, 5 / 86_400).public_bytes(Encoding.PEM))
+    with contextlib.ExitStack() as stack:
+        bob = [stack.enter_context(connect(address, directory, "operator-bob")) for address in addresses]
+        eventually(lambda: node.log_text().count("its certificate has expired") == len(bob), "the certificate expires")
+        eventually(lambda: not any(map(is_open, bob)), "its connections are closed")
     assert "certificate may be revoked" in run(cluster, directory, "status", "operator-eve")
     assert "Traceback" not in node.log_text()
 

@@ -353,6 +353,9 @@ class EtcdDriver(Driver):
 # --- objects ---------------------------------------------------------------------------------
 
 OBJECTS_CODE = """
+import pathlib
+import time
+
 import quorate
 from quorate import crdt
 
@@ -365,6 +368,11 @@ class Entry(quorate.Object):
     def echo(self, value: str) -> str:
         self.value = "1" if self.value == "0" else "0"
         return value
+
+    def wait(self, path: str) -> None:
+        pathlib.Path(path).touch()
+        while pathlib.Path(path).exists():
+            time.sleep(0.05)
 
     def schedule(self, names: list[str]) -> None:
         for name in names:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import ssl
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -17,6 +20,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from quorate.common.security.ca import CertificateAuthority
 from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
+from quorate.net.tls import server
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
 from tests.support.event_loops import LoopFactory, run
@@ -155,6 +159,30 @@ def test_connection_is_closed_when_its_ca_is_no_longer_trusted(
             writer.close()
 
     run_with_timeout(scenario())
+
+
+def test_session_cannot_be_resumed_after_its_certificate_has_expired(
+    cert_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = ann_client_context(cert_dir)
+
+    def connect(port: int, session: ssl.SSLSession | None) -> ssl.SSLSession | None:
+        raw = socket.create_connection((HOST, port), TIMEOUT_S)
+        with context.wrap_socket(raw, server_hostname=HOST, session=session) as connection:
+            connection.sendall(b"x")
+            if not connection.recv(1):
+                raise ConnectionResetError
+            assert connection.session_reused == (session is not None)
+            return connection.session
+
+    async def scenario() -> None:
+        async with serving(credentials(cert_dir)) as (port, _):
+            session = await asyncio.to_thread(connect, port, await asyncio.to_thread(connect, port, None))
+            monkeypatch.setattr(server, "time", SimpleNamespace(time=lambda: time.time() + 11 * 86_400))
+            with pytest.raises(OSError):
+                await asyncio.to_thread(connect, port, session)
+
+    asyncio.run(scenario())
 
 
 def first_record(key_log: Path, content: bytes) -> bytes:

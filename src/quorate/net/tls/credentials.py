@@ -17,12 +17,15 @@ class TlsCredentials:
         context: TlsContext,
         *,
         allows_plaintext: bool = False,
+        closes_expired: bool = True,
         is_trusted: Callable[[bytes], bool] = lambda _: True,
     ) -> None:
         self.context = context
         """The context for new connections."""
         self.allows_plaintext = allows_plaintext
         """Whether clients that do not use TLS are also served."""
+        self.closes_expired = closes_expired
+        """Whether an open connection is closed when its client's certificate expires."""
         self.is_trusted = is_trusted
         """Returns whether a previously accepted certificate (DER) is still trusted."""
         self.change_callbacks: dict[Callable[[], None], None] = {}

@@ -13,7 +13,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import ssl
+import time
 from collections.abc import Callable
 from typing import Any, Final, cast
 
@@ -28,13 +30,16 @@ MAX_PENDING_HANDSHAKES: Final = 1_000
 """Above this number of handshakes per listener, the oldest of the host with the most is dropped. Idle connections thus
 cannot lock out real clients, which finish in a few round trips.
 """
+EXPIRY_CHECK_INTERVAL_S: Final = 1.0
+"""Certificates are compared with the wall clock periodically, because a timer would miss a step of that clock."""
+_EXPIRED: Final = "its certificate has expired"
 _READ_BYTES: Final = 256 << 10
 _HANDSHAKE_RECORD_TYPE: Final = b"\x16"
 """The first byte of a TLS handshake. No other supported protocol starts with it."""
 
 
 class _UntrustedError(Exception):
-    """The client has completed the handshake with a certificate that is revoked, or whose CA was removed meanwhile."""
+    """The client has completed the handshake with a certificate that is revoked, expired or no longer trusted."""
 
 
 class TlsAcceptor:
@@ -66,6 +71,7 @@ class TlsAcceptor:
         self.client_certificates: dict[_TlsProtocol, bytes] = {}
         """The certificate (DER) of each connection that authenticated with one."""
         self.log_throttle = RejectionLogThrottle()
+        self._expiry_timer: asyncio.TimerHandle | None = None
 
     def create_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a new connection. Pass this method to `loop.create_server`."""
@@ -88,6 +94,16 @@ class TlsAcceptor:
             if (reason := self.credentials.revocation_reason(certificate)) is not None:
                 self._disconnect(tls_protocol, reason)
 
+    def schedule_expiry_check(self) -> None:
+        if self._expiry_timer is None and self.client_certificates and self.credentials.closes_expired:
+            self._expiry_timer = asyncio.get_running_loop().call_later(EXPIRY_CHECK_INTERVAL_S, self._close_expired)
+
+    def _close_expired(self) -> None:
+        self._expiry_timer, now_s = None, time.time()
+        for tls_protocol in [each for each in self.client_certificates if each.expiry_s < now_s]:
+            self._disconnect(tls_protocol, _EXPIRED)
+        self.schedule_expiry_check()
+
     def _disconnect(self, tls_protocol: _TlsProtocol, reason: str) -> None:
         _log.warning("closing %s: %s", tls_protocol.peer_address(), reason)
         self.credentials.on_rejected(tls_protocol.peer_address(), reason)
@@ -97,6 +113,8 @@ class TlsAcceptor:
         """Abort all pending handshakes and stop watching the credentials."""
         self.credentials.change_callbacks.pop(self._close_untrusted, None)
         self.credentials.revocation_callbacks.pop(self._close_revoked, None)
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         for tls_protocol in list(self.pending_handshakes.holders()):
             tls_protocol.abort()
 
@@ -116,6 +134,8 @@ class _TlsProtocol(asyncio.Protocol):
         self._handshake_timer: asyncio.TimerHandle
         self.is_app_paused = False
         """Whether the application protocol has paused reading."""
+        self.expiry_s = math.inf
+        """When the client's certificate expires, in Unix seconds."""
 
     # --- Transport callbacks -----------------------------------------------------------------
 
@@ -228,10 +248,15 @@ class _TlsProtocol(asyncio.Protocol):
             # A resumed session also reports its certificate here, although OpenSSL has not verified it again.
             if (reason := credentials.revocation_reason(certificate)) is not None:
                 raise _UntrustedError(reason)
+            if fields := self._tls.getpeercert():
+                self.expiry_s = ssl.cert_time_to_seconds(str(fields["notAfter"]))
+            if self.expiry_s < time.time():
+                raise _UntrustedError(_EXPIRED)
             # A handshake that began before a reload was verified against the previous CAs.
             if self._tls.context is not credentials.context and not credentials.is_trusted(certificate):
                 raise _UntrustedError("its certificate is no longer trusted")
             self._acceptor.client_certificates[self] = certificate
+            self._acceptor.schedule_expiry_check()
         self._app_protocol = self._acceptor.protocol_factory()
         self._app_protocol.connection_made(_TlsTransport(self, self._transport, self._tls))
 

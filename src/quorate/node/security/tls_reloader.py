@@ -131,7 +131,11 @@ class TlsFiles:
         context, self.client_context = self._load_contexts(self.loaded)
         """`client_context` is for this node's outgoing peer connections."""
         self.credentials = TlsCredentials(
-            context, allows_plaintext=allows_plaintext, is_trusted=_create_trust_check(self.loaded)
+            context,
+            allows_plaintext=allows_plaintext,
+            # The nodes' certificates usually expire together. Closing their links would stop a working cluster.
+            closes_expired=policy is not ClientCertPolicy.NODES,
+            is_trusted=_create_trust_check(self.loaded),
         )
         self.error = ""
         """Why the current content of the files is refused, if it is."""
