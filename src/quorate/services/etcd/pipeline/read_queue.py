@@ -23,6 +23,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeAlias
 
+from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
 from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
@@ -113,27 +114,31 @@ class ReadQueue:
         self._scheduler = scheduler
         self._ready_worker = Worker(scheduler, Priority.FOREGROUND, self._serve_ready)
         self._budget = memory.for_use(READS)
-        """Charged for each pending read. While it is exceeded, new reads are rejected."""
+        """Charged for each pending read. While it is exceeded, a new read replaces reads of a larger consumer."""
+        self._unshared_bytes = self._budget.limit_bytes // 8
+        """Reads are charged to their clients only above this usage, which saves the cost in normal operation."""
+        self._shares: FairShare[Call] = FairShare()
+        self._evicted: dict[Call, int] = {}
+        """The bytes of the reads that have failed to make room, and have yet to leave their stage."""
+        self._evicted_bytes = 0
         self.completed_count = 0
         """Number of reads that have received a result or an error from the store."""
 
     def add_linearizable(self, call: Call, request: Any, read_fn: ReadFunction, size_bytes: int) -> None:
         """Queue a read to run after the next read index. `size_bytes` is the size of the request."""
-        if self._reject_if_full(call):
+        charged_bytes = size_bytes + READ_OVERHEAD_BYTES
+        if not self._admit(call, charged_bytes):
             return
         if not self._incoming:
             self._schedule_flush()
-        charged_bytes = size_bytes + READ_OVERHEAD_BYTES
-        self._budget.charge(charged_bytes)
         self._incoming.append((call, request, read_fn, charged_bytes))
 
     def add_serializable(self, call: Call, request: Any, read_fn: ReadFunction, size_bytes: int) -> None:
         """Serve a read from the local state, with a read index only if the caller's token is newer than the state."""
+        charged_bytes = size_bytes + READ_OVERHEAD_BYTES
         if self._auth_store.enabled and self._authenticator.is_token_ahead(call):
             self.add_linearizable(call, request, read_fn, size_bytes)
-        elif not self._reject_if_full(call):
-            charged_bytes = size_bytes + READ_OVERHEAD_BYTES
-            self._budget.charge(charged_bytes)
+        elif self._admit(call, charged_bytes):
             self._serve_batch(((call, request, read_fn, charged_bytes),), self._deadline_ms())
 
     def complete_write(self, call: Call, pinned_read: PinnedRead) -> None:
@@ -148,16 +153,45 @@ class ReadQueue:
     def _deadline_ms(self) -> int:
         return self._group.now_ms() + self._timeout_ms
 
-    def _reject_if_full(self, call: Call) -> bool:
-        """Fail `call` and return True if the queue is full."""
-        if self._budget.is_exceeded:
-            call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
-            return True
-        return False
+    def _admit(self, call: Call, charged_bytes: int) -> bool:
+        """Charge a new read and return True, or fail `call` if there is no room for it."""
+        if self._budget.used_bytes + charged_bytes > self._unshared_bytes:
+            client = self._client_of(call)
+            if not self._make_room(client, charged_bytes):
+                call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
+                return False
+            self._shares.add(call, client, charged_bytes)
+        self._budget.charge(charged_bytes)
+        return True
 
-    def _is_half_full(self) -> bool:
-        """Return whether to reject reads that would wait for their own connection, to keep room for other clients."""
-        return 2 * self._budget.used_bytes > self._budget.limit_bytes
+    def _client_of(self, call: Call) -> ClientId:
+        return ClientId(self._authenticator.principal(call).verified_name, host_of(call.peer))
+
+    def _make_room(self, client: ClientId, charged_bytes: int) -> bool:
+        """Fail reads of larger consumers while the queue is full. Return False if `client` must be refused."""
+        budget = self._budget
+        while budget.used_bytes - self._evicted_bytes > budget.limit_bytes:
+            victim = self._shares.find_victim(client, charged_bytes)
+            # An evicted read holds its request until its read index completes, so these need a limit too.
+            if victim is None or self._evicted_bytes > 4 * budget.limit_bytes:
+                return False
+            victim_bytes = self._shares.remove(victim)
+            self._evicted[victim] = self._evicted.get(victim, 0) + victim_bytes
+            self._evicted_bytes += victim_bytes
+            victim.fail(*EtcdError.TOO_MANY_REQUESTS.value)
+        return True
+
+    def _release(self, call: Call, charged_bytes: int) -> None:
+        if self._shares or self._evicted:
+            self._shares.remove(call)
+            self._evicted_bytes -= self._evicted.pop(call, 0)
+        self._budget.charge(-charged_bytes)
+
+    def _may_wait(self, call: Call) -> bool:
+        """Return whether a read may wait for its own connection. The largest consumer gets only half of the queue."""
+        if 2 * self._budget.used_bytes <= self._budget.limit_bytes:
+            return True
+        return self._shares.larger_client(self._shares.client_of(call) or self._client_of(call)) is not None
 
     def _respond(self, call: Call, result: Result) -> None:
         self.completed_count += 1
@@ -199,13 +233,13 @@ class ReadQueue:
         call, request, read_fn, charged_bytes = queued
         cost = 1
         if call.is_done:
-            self._budget.charge(-charged_bytes)
+            self._release(call, charged_bytes)
             return cost
         if call.defer_if_backlogged(self._unblock):
-            if self._is_half_full():
-                self._reject(call, charged_bytes)
-            else:
+            if self._may_wait(call):
                 self._block(queued, deadline_ms)
+            else:
+                self._reject(call, charged_bytes)
             return cost
         try:
             if self._auth_store.enabled:
@@ -214,7 +248,7 @@ class ReadQueue:
         except EtcdRequestError as rejection:
             result = Result(0, b"", rejection.error)
         if result is None:
-            self._budget.charge(-charged_bytes)
+            self._release(call, charged_bytes)
             return cost
         if isinstance(result, PinnedRead):
             if self._large_reads or self._ready or result.expected_cost > 2 * TURN_WORK:
@@ -226,7 +260,7 @@ class ReadQueue:
             if result.result is None:
                 extra_ms = self._store.version_count // VERSIONS_PER_MS
                 long_read = LargeRead(call, result, charged_bytes, deadline_ms + extra_ms)
-                if self._is_half_full() and not self._large_reads.can_start(long_read):
+                if not (self._large_reads.can_start(long_read) or self._may_wait(call)):
                     self._reject(call, charged_bytes)
                     return cost
                 # Recorded even while authentication is off, because it may be enabled before this read starts.
@@ -235,16 +269,16 @@ class ReadQueue:
                 self._large_reads.add(long_read)
                 return cost
             if result.size_bytes > MAX_EAGER_BYTES and result.result.error is None:
-                self._budget.charge(-charged_bytes)
+                self._release(call, charged_bytes)
                 self._respond_chunked(call, result.result.revision, result)
                 return cost
             result = result.finish()
-        self._budget.charge(-charged_bytes)
+        self._release(call, charged_bytes)
         self._respond(call, result)
         return cost + (len(result.body) >> 10)
 
     def _reject(self, call: Call, charged_bytes: int) -> None:
-        self._budget.charge(-charged_bytes)
+        self._release(call, charged_bytes)
         call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
 
     def _defer(self, reads: Sequence[QueuedRead], deadline_ms: int) -> None:
@@ -288,7 +322,7 @@ class ReadQueue:
         return True
 
     def _on_long_read_done(self, read: LargeRead) -> None:
-        self._budget.charge(-read.charged_bytes)
+        self._release(read.call, read.charged_bytes)
         result = read.pinned_read.result
         _, auth_changes = self._scheduled.pop(read)
         if result is None or read.call.is_done:
@@ -349,7 +383,8 @@ class ReadQueue:
         self._blocked.clear()
         self._ready.clear()
         self._large_reads.stop()
-        self._budget.charge(-sum(read.charged_bytes for read in self._scheduled))
+        for scheduled in self._scheduled:
+            self._release(scheduled.call, scheduled.charged_bytes)
         self._scheduled.clear()
         for batch in batches:
             self._fail_batch(batch, EtcdError.STOPPED)
@@ -357,7 +392,7 @@ class ReadQueue:
     def _fail_batch(self, batch: _ReadBatch, error: EtcdError) -> None:
         reads, batch.reads = batch.reads, ()
         for call, _, _, charged_bytes in reads:
-            self._budget.charge(-charged_bytes)
+            self._release(call, charged_bytes)
             call.fail(*error.value)
 
     def pending_count(self) -> int:

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from quorate.common.runtime.memory import READS, RESPONSES, MemoryBudget
 from quorate.common.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority
 from quorate.common.runtime.steps import TURN_WORK, Steps
+from quorate.common.security.principal import AuthMethod, Principal
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
@@ -202,6 +203,41 @@ def test_long_reads_of_one_connection_cannot_fill_read_queue() -> None:
     rejected_count = sum(client.responses == [EtcdError.TOO_MANY_REQUESTS.message] for client in clients)
     assert 6 <= rejected_count <= 12 - MAX_ACTIVE_PER_CONNECTION
     assert harness.read_short(size_bytes=MAX_PENDING_BYTES // 4).responses == []
+
+
+def read_as(harness: PipelineHarness, user: str, host: str, size_bytes: int) -> FakeUnaryCall:
+    client = FakeUnaryCall()
+    client.peer = f"{host}:{id(client)}"
+    if user:
+        client.principal = Principal(user, AuthMethod.CERTIFICATE)
+    harness.reads.add_linearizable(client, b"key", lambda _: Result(7, b""), size_bytes)
+    return client
+
+
+@pytest.mark.parametrize(("user", "host"), [("", "other"), ("", "proxy"), ("", "many"), ("eve", "many")])
+def test_full_queue_evicts_reads_of_its_largest_consumer(user: str, host: str) -> None:
+    harness = PipelineHarness()
+    flood = [read_as(harness, user, f"{number}" if host == "many" else host, 1 << 20) for number in range(20)]
+    assert flood[-1].responses == [EtcdError.TOO_MANY_REQUESTS.message]
+    others = [read_as(harness, "ann", "proxy", 10_000) for _ in range(100)]
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    while harness.scheduled_flushes:
+        harness.run_iteration()
+    assert [client.responses for client in others] == [["revision 7"]] * 100
+    assert sum(client.responses == ["revision 7"] for client in flood) >= 14
+    assert harness.memory.used_bytes == harness.reads._evicted_bytes == len(harness.reads._shares) == 0
+
+
+def test_slow_client_may_wait_while_a_larger_one_holds_half_of_the_queue() -> None:
+    harness = PipelineHarness()
+    slow = read_as(harness, "ann", "proxy", 1)
+    slow.is_reading = False
+    for _ in range(12):
+        read_as(harness, "eve", "proxy", 1 << 20)
+    harness.run_iteration()
+    harness.read_index_callbacks[0](True)
+    assert slow.responses == []
 
 
 # --- long reads -------------------------------------------------------------------------------
