@@ -339,6 +339,38 @@ def test_pending_request_bytes_are_bounded_across_connections() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.parametrize("half_close", [True, False], ids=["unanswered", "never ended"])
+def test_full_request_budget_does_not_stall_another_client(half_close: bool) -> None:
+    harness = SimulatedServer()
+
+    async def work() -> None:
+        async with AsyncExitStack() as stack:
+            *attackers, client = [await stack.enter_async_context(bad_client()) for _ in range(4)]
+            for attacker in attackers:
+                for _ in range(20):
+                    attacker.call("Keep", bytes(1_000_000), half_close=half_close)
+                attacker.write()
+                await settle()
+            assert harness.server.request_budget.is_exceeded
+            if not half_close:  # No service limits these requests.
+                assert harness.server.output_budget.used_bytes >= harness.server.request_budget.used_bytes
+            client.is_consuming = True
+            for _ in range(10):
+                client.call("Echo", bytes(1_500_000))
+            compressed = gzip.compress(b"small")
+            stream_id = client.http2.open_stream(request_headers("Echo", ("grpc-encoding", "gzip")), False)
+            client.http2.send_data(stream_id, b"\x01" + len(compressed).to_bytes(4, "big") + compressed, True)
+            client.write()
+            await asyncio.sleep(30)
+            assert client.statuses() == ["0"] * 11
+            for attacker in attackers:
+                attacker.transport.abort()
+            await settle()
+            assert harness.server.request_budget.used_bytes == harness.server.output_budget.used_bytes == 0
+
+    harness.run_bad_client(work)
+
+
 @pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="methods of compiled classes cannot be patched")
 def test_decompressed_bytes_are_bounded_per_flush() -> None:
     harness = SimulatedServer()

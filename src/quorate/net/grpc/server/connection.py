@@ -8,12 +8,13 @@ Every way in which a client can make the server use memory is bounded (see `quor
 - Headers of open calls: above the connection's limit for `REQUESTS`, new calls are rejected.
 - Pending requests: above the connection's or the listener's limit for `REQUESTS`, the
   flow-control windows are not replenished until some requests complete. The socket is still read, so that pings and
-  cancellations are processed.
+  cancellations are processed. The listener's limit does not apply to a connection within `GUARANTEED_REQUEST_BYTES`.
 - Compressed requests: they are decompressed within the same limits, and only up to `server.MAX_DECOMPRESSED_BYTES` per
   event loop iteration. The rest stays compressed, and its window updates are withheld.
 - Incomplete messages: above the connection's limit for `BUFFERS`, the call that adds more data fails. This limit is
   higher, because flow control cannot enforce it: if window updates were withheld, none of the messages might ever
-  complete. Legitimate clients also interleave the frames of many large messages.
+  complete. Legitimate clients also interleave the frames of many large messages. A unary request is incomplete until
+  its stream ends.
 - Unread unary responses: above `max_unread_bytes`, new unary requests are deferred, and services postpone the responses
   that they have not built yet (`Call.defer_if_backlogged`). A `ChunkedMessage` is charged for the memory that it holds,
   not for its size.
@@ -80,6 +81,8 @@ CALL_OVERHEAD_BYTES: Final = 500
 """Memory charged for each open call in addition to its headers."""
 FREE_ALLOWANCE_BYTES: Final = 64 << 10
 """A connection whose open calls use no more memory than this is not charged for them."""
+GUARANTEED_REQUEST_BYTES: Final = 256 << 10
+"""A connection whose pending requests are no larger than this never waits for those of other connections."""
 RESUME_BATCH_SIZE: Final = 256
 """Maximum number of calls resumed per event loop iteration. The first few may fill the connection again."""
 CANCEL_WORK: Final = 4
@@ -175,7 +178,7 @@ class ServerConnection(asyncio.Protocol):
         self._reported_request_bytes = 0
         """The value of `_pending_request_bytes` that was last reported to the server."""
         self._partial_bytes = 0
-        """Total size of incomplete messages."""
+        """Total size of incomplete messages, and of the unary requests whose stream has not ended."""
         self._window_update_bytes = 0
         """Bytes of complete requests that the next flush returns to the connection's flow-control window."""
         self._withheld_window_updates: list[tuple[int, int]] = []
@@ -350,16 +353,10 @@ class ServerConnection(asyncio.Protocol):
                 self._dispatch(call, data[PREFIX_BYTES:])
                 return
         defer_decompression = call.request_info.encoding != IDENTITY and (
-            bool(self._compressed_backlog)
-            or self._pending_request_bytes > self._max_request_bytes
-            or self._server.must_defer_decompression
+            bool(self._compressed_backlog) or self._is_memory_short() or self._server.must_defer_decompression
         )
         if size:
-            if (
-                defer_decompression
-                or self._pending_request_bytes > self._max_request_bytes
-                or self._server.request_budget.is_exceeded
-            ):
+            if defer_decompression or self._is_memory_short():
                 self._withheld_window_updates.append((call.stream_id, size))
             else:
                 self._http2.acknowledge_data(call.stream_id, size)
@@ -368,18 +365,20 @@ class ServerConnection(asyncio.Protocol):
         else:
             self._decode(call, data, end_stream)
 
+    def _is_memory_short(self) -> bool:
+        """Return whether further request data must wait until pending requests have completed."""
+        return self._pending_request_bytes > self._max_request_bytes or (
+            self._pending_request_bytes > GUARANTEED_REQUEST_BYTES and self._server.request_budget.is_exceeded
+        )
+
     def _decompress_backlog(self) -> None:
         """Decode deferred compressed data, as far as the memory limits and this iteration's budget allow."""
-        while (
-            self._compressed_backlog
-            and self._pending_request_bytes <= self._max_request_bytes
-            and not self._server.must_defer_decompression
-        ):
+        while self._compressed_backlog and not (self._is_memory_short() or self._server.must_defer_decompression):
             call, data, end_stream = self._compressed_backlog.popleft()
             if not call.is_done:
                 self._decode(call, data, end_stream)
         if self._compressed_backlog and self._pending_request_bytes <= self._max_request_bytes:
-            if self._server.request_budget.is_exceeded:
+            if self._is_memory_short():
                 self._server.flush_when_memory_frees(self)
             else:
                 self._schedule_flush()
@@ -418,6 +417,7 @@ class ServerConnection(asyncio.Protocol):
             else:
                 call.message = message
                 call.held_bytes = len(message)
+                self._partial_bytes += len(message)
                 self._pending_request_bytes += len(message)
 
     def _on_request_end(self, call: ServerCall) -> None:
@@ -430,6 +430,7 @@ class ServerConnection(asyncio.Protocol):
             raise GrpcError(Code.UNKNOWN, "EOF")
         else:
             message, call.message = call.message, None
+            self._partial_bytes -= len(message)
             self._dispatch(call, message)
 
     def _dispatch(self, call: ServerCall, message: bytes) -> None:
@@ -580,6 +581,8 @@ class ServerConnection(asyncio.Protocol):
         else:
             if call.decoder is not None:
                 self._partial_bytes -= call.decoder.buffered_bytes
+            if call.message is not None and call not in self._deferred_calls:
+                self._partial_bytes -= len(call.message)
             self._deferred_calls.pop(call, None)
             self._dirty_calls.pop(call, None)
             self._window_blocked_calls.pop(call, None)
@@ -635,6 +638,8 @@ class ServerConnection(asyncio.Protocol):
         if held_bytes <= FREE_ALLOWANCE_BYTES:
             held_bytes = 0
         held_bytes += self._unsent_bytes + self._large_responses.largest_bytes
+        if self._deferred_calls and self._server.request_budget.is_exceeded:
+            held_bytes += self._pending_request_bytes  # They wait for the client, so no timeout of a service ends them.
         if held_bytes or self._is_in_output_budget:
             self._is_in_output_budget = held_bytes > 0
             self._server.output_budget.update(self, held_bytes)
@@ -680,7 +685,7 @@ class ServerConnection(asyncio.Protocol):
             or self._pending_request_bytes > self._max_request_bytes
         ):
             return
-        if self._server.request_budget.is_exceeded:
+        if self._is_memory_short():
             self._server.flush_when_memory_frees(self)
         else:
             for stream_id, size_bytes in self._withheld_window_updates:

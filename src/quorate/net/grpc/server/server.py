@@ -132,7 +132,7 @@ class GrpcServer:
         """Connections to flush, so that they send their withheld window updates, when memory use drops."""
         self.request_budget = memory.for_use(REQUESTS)
         """The requests of unfinished unary calls, as of each connection's last flush. While it is exceeded, clients
-        that send large requests get no window updates.
+        that have large requests pending get no window updates.
         """
         self.output_budget = memory.for_use(BUFFERS) if http is None else http.output_budget
         self.decompressed_bytes = 0
@@ -258,8 +258,8 @@ class GrpcServer:
 
     @property
     def must_defer_decompression(self) -> bool:
-        """Whether decompression must wait, because of the memory limit or the budget for this iteration."""
-        return self.request_budget.is_exceeded or self.decompressed_bytes > MAX_DECOMPRESSED_BYTES
+        """Whether decompression must wait, because this iteration's budget for it is used up."""
+        return self.decompressed_bytes > MAX_DECOMPRESSED_BYTES
 
     def flush_when_memory_frees(self, connection: ServerConnection) -> None:
         """Flush `connection` once the pending requests are below the memory limit again."""
