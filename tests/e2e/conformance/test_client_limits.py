@@ -10,6 +10,7 @@ import pytest
 
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from tests.support.conformance.driver import Client, Credential, Driver, Refused
+from tests.support.conformance.drivers import ObjectsClient
 
 pytestmark = pytest.mark.processes
 
@@ -24,7 +25,10 @@ ATTACKER_ADDRESSES: Mapping[str, Callable[[int], str]] = {
 
 @pytest.fixture(scope="module")
 def node_settings() -> Mapping[str, Any]:
-    return {"limits": {"max_connections": MAX_CONNECTIONS, "memory_bytes": 256 << 20}}
+    return {
+        "limits": {"max_connections": MAX_CONNECTIONS, "memory_bytes": 256 << 20},
+        "objects": {"idempotency_cache_bytes": 1 << 20},
+    }
 
 
 def connect_and_watch(driver: Driver, credential: Credential, source: str) -> Client:
@@ -83,3 +87,21 @@ def test_one_user_leaves_watch_memory_for_another(driver: Driver) -> None:
                     if error.args != (ErrorCode.NO_NODE,):  # ZooKeeper sets a watch on a missing znode too.
                         break
     assert_notified(driver, writer, [connect_and_watch(driver, ann, PROXY) for _ in range(3)])
+
+
+@pytest.mark.parametrize("service", ["objects"])
+def test_one_user_leaves_cached_results_for_another(driver: Driver) -> None:
+    ann, eve = (ObjectsClient(driver.dial(), driver.grant(user)) for user in ("ann", "eve"))
+
+    def echo(client: ObjectsClient, key: str, value: str) -> None:
+        client.extra_headers = {"idempotency-key": key}
+        assert client.call("POST", "/entry/cached/echo", {"value": value}) == value
+
+    with pytest.raises(Refused, match="idempotency keys is full"):
+        for number in range(10):
+            echo(eve, f"eve-{number}", "v" * 400_000)
+    for number in range(20):
+        echo(ann, f"ann-{number}", "v")
+    before = ann.read("cached")
+    echo(eve, "eve-0", "v" * 400_000)
+    assert ann.read("cached") == before, "a retry must not run again"

@@ -36,8 +36,9 @@ class ObjectsConfig(ServiceConfig):
     receives the stored result instead of running again.
     """
     idempotency_cache_bytes: int = int_setting(256 << 20, 1 << 10, 1 << 40)
-    """The memory budget, in bytes, for the stored results of opaque idempotency keys. While it is used up, requests
-    with new opaque keys are rejected. The results count against `limits.quota_bytes`, and may take at most half of it.
+    """The memory budget, in bytes, for the stored results of opaque idempotency keys. One caller may use seven
+    eighths of what the others leave free. Beyond that, its requests with new opaque keys are rejected. The results
+    count against `limits.quota_bytes`, and may take at most half of it.
     """
     cors_origins: tuple[str, ...] = ()
     """The origins of the web pages that may call objects, such as `https://shop.example.com`, or `*` for all. An empty

@@ -177,7 +177,7 @@ class ObjectsRouter:
             ValueError: The request id is invalid.
         """
         shard = self._only_shard()
-        is_checked = shard is not None and bool(call.request_id) and shard.is_cache_full_for(call.request_id)
+        is_checked = shard is not None and bool(call.request_id) and shard.is_cache_full_for(call)
         is_blocked = shard is not None and (is_checked or not shard.has_capacity.is_set())
         if not is_blocked and read_options is None:
             self._forwarder.submit(target, call, timeout_s, on_result, is_retry=is_retry)
@@ -189,7 +189,7 @@ class ObjectsRouter:
             on_read = partial(_respond_or_forward, on_result, start)
             start = partial(self._reads.submit, target, call, read_options, timeout_s, on_read)
         if shard is not None and is_blocked:
-            self._tasks.spawn(_start_if_admitted(shard, call.request_id, timeout_s, start, on_result))
+            self._tasks.spawn(_start_if_admitted(shard, call, timeout_s, start, on_result))
         else:
             start()
 
@@ -265,9 +265,9 @@ class ObjectsRouter:
         if shard is None:
             return await self._forward(target, call, is_retry, timeout_s)
         await shard.has_capacity.wait()
-        if request_id := call.request_id:
-            is_checked = shard.is_cache_full_for(request_id)
-            rejection = await shard.check_admission(request_id, timeout_s) if is_checked else None
+        if call.request_id:
+            is_checked = shard.is_cache_full_for(call)
+            rejection = await shard.check_admission(call, timeout_s) if is_checked else None
             return rejection or await self._execute_locally(shard, target, call, is_retry, timeout_s)
         request_ids = self._forwarder.request_ids
         for _ in range(MAX_ID_ATTEMPTS):
@@ -455,14 +455,14 @@ class ObjectsRouter:
 
 async def _start_if_admitted(
     shard: ShardFrontend,
-    request_id: str,
+    call: Call,
     timeout_s: float,
     start: Callable[[], None],
     on_result: Callable[[RequestResult], None],
 ) -> None:
     """Start a call once its id has been admitted and the shard has capacity."""
-    if request_id and shard.is_cache_full_for(request_id):
-        rejection = await shard.check_admission(request_id, timeout_s)
+    if call.request_id and shard.is_cache_full_for(call):
+        rejection = await shard.check_admission(call, timeout_s)
         if rejection is not None:
             on_result(rejection)
             return

@@ -156,19 +156,21 @@ class ShardFrontend:
 
     # --- admission of opaque request ids ---------------------------------------------------------------
 
-    def is_cache_full_for(self, request_id: str) -> bool:
-        """Return whether the id is opaque and new while the cache is full, according to this replica.
+    def is_cache_full_for(self, call: Call) -> bool:
+        """Return whether the id is opaque and new while the cache has no room for the caller, on this replica.
 
         Such a request has to pass `check_admission` first. An invalid id may raise `ValueError`.
         """
         store = self.store
         limit_bytes = min(self.context.settings.idempotency_cache_bytes, self.quota.max_opaque_key_bytes())
-        if not len(store.results.opaque_index) or opaque_key_bytes(store) < limit_bytes:
+        if not len(store.results.opaque_index) or opaque_key_bytes(store) < limit_bytes // 8 * 7:
             return False
-        key = make_result_key(request_id)
-        return key >= OPAQUE_PREFIX and store.results.rows.get(key) is None
+        key = make_result_key(call.request_id)
+        if key < OPAQUE_PREFIX or store.results.rows.get(key) is not None:
+            return False
+        return not store.results.callers.has_room_for(call.caller or "", limit_bytes)
 
-    async def check_admission(self, request_id: str, timeout_s: float) -> RequestResult | None:
+    async def check_admission(self, call: Call, timeout_s: float) -> RequestResult | None:
         """Return the error for an opaque id that cannot be accepted, or None.
 
         The check follows a read index, because a lagging replica must not reject the retry of a known key.
@@ -179,7 +181,7 @@ class ShardFrontend:
                     await asyncio.sleep(READ_RETRY_DELAY_S)
         except TimeoutError:
             return outcome_unknown()
-        return key_cache_full() if self.is_cache_full_for(request_id) else None
+        return key_cache_full() if self.is_cache_full_for(call) else None
 
     # --- on the leader ---------------------------------------------------------------------------------
 
@@ -193,13 +195,13 @@ class ShardFrontend:
             self._execute_admitted(queued)
         elif not self.has_capacity.is_set():
             queued.respond(refused())
-        elif queued.result_key >= OPAQUE_PREFIX and self.is_cache_full_for(queued.call.request_id):
+        elif queued.result_key >= OPAQUE_PREFIX and self.is_cache_full_for(queued.call):
             self.spawn(self._execute_if_admitted(queued))
         else:
             self._execute_admitted(queued)
 
     async def _execute_if_admitted(self, queued: QueuedCall) -> None:
-        rejection = await self.check_admission(queued.call.request_id, self._remaining_s(queued))
+        rejection = await self.check_admission(queued.call, self._remaining_s(queued))
         # The execution refuses a slot that is not owned. Its new owner may have room, or know the id.
         if rejection is None or not self.store.ownership.owns(request_slot(queued.target, queued.call)):
             self._execute_admitted(queued)

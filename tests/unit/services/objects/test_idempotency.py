@@ -8,12 +8,13 @@ import warnings
 from collections.abc import Iterator
 from random import Random
 
+import msgspec
 import pytest
 
 from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
-from quorate.services.objects.store.commands import Commit, Sweep, make_result_key
+from quorate.services.objects.store.commands import CachedResult, Commit, Sweep, make_result_key
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, ObjectsStore
 from quorate.services.objects.store.task_index import task_key
 from tests.support.objects.store_helpers import NOW_MS, apply, restore_store, result_key
@@ -50,6 +51,15 @@ def test_opaque_key_outlives_the_window_of_timestamped_keys(key: str) -> None:
     assert apply(store, commit, at_ms=NOW_MS + MAX_CLOCK_SKEW_MS) != [2]
     apply(store, Sweep(NOW_MS + 1), at_ms=NOW_MS + MAX_CLOCK_SKEW_MS + 1)
     assert (len(store.results), len(store.results.opaque_index), store.results.opaque_bytes) == (0, 0, 0)
+
+
+def test_usage_of_callers_survives_a_snapshot_and_ends_with_the_results() -> None:
+    store, result = ObjectsStore(), msgspec.msgpack.encode(CachedResult(bytes(8_000), caller="eve"))
+    apply(store, Commit((), (), ((make_result_key(UUID), result),)))
+    store = restore_store([*store.snapshot()])
+    assert [store.results.callers.has_room_for(caller, 8_000) for caller in ("ann", "eve")] == [True, False]
+    apply(store, Sweep(NOW_MS + 1), at_ms=NOW_MS + 1)
+    assert store.results.callers.has_room_for("eve", 8)
 
 
 def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> None:

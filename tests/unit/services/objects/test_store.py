@@ -77,6 +77,20 @@ def test_client_with_a_fast_clock_does_not_lock_out_other_clients(monkeypatch: p
             )
 
 
+def test_large_results_do_not_lock_out_other_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(result_cache, "MAX_RESULTS_BYTES", 10_000)
+    store = ObjectsStore()
+    apply(store, Commit((), (), ((result_key(NOW_MS + 3_600_000), bytes(1_000)),)))
+    for second in range(60):
+        now_ms = NOW_MS + 1_000 * second
+        large = Commit((), (), ((result_key(now_ms, 1), bytes(2_000)),))
+        small = Commit((), (), ((result_key(now_ms - 2_500, 2), b""),))
+        assert [type(result) for result in apply(store, large, small, at_ms=now_ms)] == [int, int]
+        assert store.results.rows.size_bytes <= 13_000
+    retry = Commit((), (), ((result_key(NOW_MS + 30_000, 1), b""),))
+    assert apply(store, retry, at_ms=now_ms) == [Aborted(AbortReason.TOO_OLD, result_key(NOW_MS + 30_000, 1))]
+
+
 def test_task_completes_once_and_is_replaced_by_a_task_of_the_same_name() -> None:
     store = ObjectsStore()
     unnamed = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}"))

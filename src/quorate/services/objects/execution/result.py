@@ -173,8 +173,9 @@ def over_quota() -> RequestResult:
 
 def key_cache_full() -> RequestResult:
     message = (
-        "this attempt was not executed: the cache of opaque idempotency keys is full; retry later with the same key, "
-        "or raise objects.idempotency_cache_bytes and limits.quota_bytes, or lower objects.idempotency_retention_s"
+        "this attempt was not executed: the cache of opaque idempotency keys is full for this caller; retry later with "
+        "the same key, or raise objects.idempotency_cache_bytes and limits.quota_bytes, or lower "
+        "objects.idempotency_retention_s"
     )
     return _error_result("unavailable", "IdempotencyCacheFull", message)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 from zlib import crc32
 
-from quorate.services.common.table import Table
+from quorate.services.common.table import ROW_OVERHEAD_BYTES, Rows, Table
 from quorate.services.objects.store.commands import (
     CHECKSUM_BYTES,
     OPAQUE_PREFIX,
@@ -18,11 +18,15 @@ from quorate.services.objects.store.commands import (
     key_timestamp_ms,
     time_prefix,
 )
-from quorate.services.objects.store.slot_moves import cached_result_slot, merge_results
+from quorate.services.objects.store.slot_moves import cached_result_caller, cached_result_slot, merge_results
 
 MAX_RESULTS: Final = 500_000
 MAX_RESULTS_BYTES: Final = 256 << 20
 """Above either limit, the oldest results are evicted early and their request ids are rejected."""
+MIN_AGE_MS: Final = 5_000
+"""`MAX_RESULTS_BYTES` evicts no younger results, or a few large ones would get every client's current ids rejected. The
+storage quota bounds the excess.
+"""
 MAX_RANGES: Final = 8
 MIN_GAP_MS: Final = 60_000
 """Ranges that are closer than this are merged."""
@@ -76,6 +80,39 @@ class EvictedRanges:
         return time_ms
 
 
+class CallerUsage:
+    """The memory that each caller's results with opaque ids use. It is derived from the rows, and not in snapshots."""
+
+    def __init__(self) -> None:
+        self._bytes: dict[str, int] = {}
+
+    def charge(self, key: bytes, encoded_result: bytes, sign: int = 1) -> None:
+        """Count a result and its index row, or stop counting them if `sign` is -1."""
+        caller = cached_result_caller(encoded_result)
+        size_bytes = 2 * (ROW_OVERHEAD_BYTES + TIMESTAMP_BYTES + len(key)) + len(encoded_result)
+        if total_bytes := self._bytes.get(caller, 0) + sign * size_bytes:
+            self._bytes[caller] = total_bytes
+        else:
+            del self._bytes[caller]
+
+    def load(self, rows: Rows) -> None:
+        """Count the results among rows of a snapshot."""
+        for key, _, encoded_result in rows:
+            if key >= OPAQUE_PREFIX:
+                self.charge(key, encoded_result)
+
+    def has_room_for(self, caller: str, limit_bytes: int) -> bool:
+        """Return whether a caller may add a result to a cache of this size.
+
+        An evicted result would let a retry run again, so room has to be kept for other callers in advance. A caller may
+        hold seven times as much as is still free ("dynamic thresholds", Choudhury and Hahne, 1998). Concurrent requests
+        can take a caller beyond its seven eighths, and that excess does not count against the others.
+        """
+        eighth = limit_bytes // 8
+        free_bytes = 8 * eighth - sum([min(used_bytes, 7 * eighth) for used_bytes in self._bytes.values()])
+        return self._bytes.get(caller, 0) < 7 * free_bytes
+
+
 class ResultCache:
     """The cached results of one shard, and the window of timestamps in which it accepts request ids."""
 
@@ -88,6 +125,7 @@ class ResultCache:
         """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index`."""
         self.opaque_bytes = 0
         """Total size of the results with opaque ids."""
+        self.callers = CallerUsage()
         self.evicted = EvictedRanges()
         self.horizon_ms = 0
         """Requests with earlier timestamps are rejected, and their results may be evicted."""
@@ -104,6 +142,7 @@ class ResultCache:
             if key >= OPAQUE_PREFIX:
                 self.opaque_index.put(time_prefix(time_ms) + key, revision, b"")
                 self.opaque_bytes += len(encoded_result)
+                self.callers.charge(key, encoded_result)
 
     def revision_of(self, commit_id: bytes) -> int:
         """Return the revision of the commit with this id, or -1 if it was not applied or its result was evicted."""
@@ -137,12 +176,13 @@ class ResultCache:
         count, size_bytes = self._timestamped_result_usage()
         return 2 * count >= MAX_RESULTS or 2 * size_bytes >= MAX_RESULTS_BYTES
 
-    def evict(self, limit: int) -> None:
+    def evict(self, limit: int, time_ms: int) -> None:
         """Evict up to `limit` expired results. If the cache is over its limits, advance the horizon first."""
         results = self.rows
         count, size_bytes = self._timestamped_result_usage()
-        surplus = limit if size_bytes > MAX_RESULTS_BYTES else min(count - MAX_RESULTS, limit)
-        if surplus > 0:
+        if size_bytes > MAX_RESULTS_BYTES and (oldest := results.keys(b"", time_prefix(time_ms - MIN_AGE_MS), limit)):
+            self.raise_horizon(key_timestamp_ms(oldest[-1]) + 1)
+        elif (surplus := min(count - MAX_RESULTS, limit)) > 0:
             self.raise_horizon(key_timestamp_ms(results.keys(b"", OPAQUE_PREFIX, surplus)[-1]) + 1)
         self._delete_results(results.keys(b"", self._horizon_key, limit))
 
@@ -188,6 +228,7 @@ class ResultCache:
         row = self.rows.get(key)
         assert row is not None
         self.opaque_bytes -= len(row[1])
+        self.callers.charge(key, row[1], -1)
         self.rows.delete(key)
         self.opaque_index.delete(index_key)
         if self.renewals.get(key) is not None:
@@ -204,9 +245,12 @@ class ResultCache:
         if key < OPAQUE_PREFIX:
             return
         self.opaque_bytes += len(data) - (0 if old_row is None else len(old_row[1]))
+        self.callers.charge(key, data)
         if old_row is None:
             self.opaque_index.put(stored_at + key, revision, b"")
-        elif self.opaque_index.get(stored_at + key) is None:
+            return
+        self.callers.charge(key, old_row[1], -1)
+        if self.opaque_index.get(stored_at + key) is None:
             self.renewals.put(key, 0, max(stored_at, (self.renewals.get(key) or (0, b""))[1]))
 
     def purge(self, keys: Iterable[bytes], stored_ms: Mapping[bytes, int], start: int, end: int) -> None:

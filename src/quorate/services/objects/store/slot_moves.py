@@ -55,6 +55,14 @@ def cached_result_slot(data: bytes) -> int | None:
         return None
 
 
+def cached_result_caller(data: bytes) -> str:
+    """Return the caller of an encoded `CachedResult`, which is empty if it has no name."""
+    try:
+        return _decode_result(data).caller or ""
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
+
+
 def task_row_slot(data: bytes) -> int:
     return task_slot(_decode_task(data))
 

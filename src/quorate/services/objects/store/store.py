@@ -94,9 +94,10 @@ MAX_ABORT_RECORDS: Final = 50_000
 """Above this number, `clock_ms` advances to expire the oldest. It stands still after a leader with a fast clock,
 so the records would otherwise accumulate until the correct time has caught up.
 """
+_RESULTS_TABLE_INDEX: Final = 1
 _TASKS_TABLE_INDEX: Final = 2
 _DECISIONS_TABLE_INDEX: Final = 6
-"""The indexes of the `tasks` and `decisions` tables in a snapshot."""
+"""The indexes of the results, and of the `tasks` and `decisions` tables, in a snapshot."""
 _ALL_SLOTS: Final = ((0, SLOT_COUNT, SlotState.OWNED),)
 EVICTION_BATCH_SIZE: Final = 16
 """One call of `apply` evicts up to this many old results, plus two for each result that it adds."""
@@ -206,7 +207,7 @@ class ObjectsStore:
         if self.decisions:
             self.clock_ms = max(self.clock_ms, self.decisions.clock_to_limit_aborts_ms(MAX_ABORT_RECORDS))
             self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))
-        self.results.evict(EVICTION_BATCH_SIZE + 2 * max(len(self.results.rows) - count_before, 0))
+        self.results.evict(EVICTION_BATCH_SIZE + 2 * max(len(self.results.rows) - count_before, 0), self.time_ms)
         return outcomes
 
     def _future_limit_key(self) -> bytes:
@@ -370,7 +371,7 @@ class ObjectsStore:
             self.results.set_horizon(max(command.time_ms - RESULT_RETENTION_MS, 0))
         if command.horizon_ms:
             self.results.raise_horizon(command.horizon_ms)
-            self.results.evict(SWEEP_BATCH_SIZE)
+            self.results.evict(SWEEP_BATCH_SIZE, self.time_ms)
         self.tasks.sweep(SWEEP_BATCH_SIZE)
         future_ms = self.time_ms + MAX_CLOCK_SKEW_MS
         self.results.sweep(
@@ -563,14 +564,22 @@ class ObjectsStore:
         return SnapshotWriter(header, tables)
 
     def restore(self) -> SnapshotLoader:
-        tasks, decisions = TaskTable(), Decisions()
-        on_rows = {_TASKS_TABLE_INDEX: tasks.index.load, _DECISIONS_TABLE_INDEX: decisions.load}
-        return SnapshotLoader(partial(self._install, tasks, decisions), on_rows)
+        tasks, decisions, results = TaskTable(), Decisions(), ResultCache()
+        on_rows = {
+            _RESULTS_TABLE_INDEX: results.callers.load,
+            _TASKS_TABLE_INDEX: tasks.index.load,
+            _DECISIONS_TABLE_INDEX: decisions.load,
+        }
+        return SnapshotLoader(partial(self._install, tasks, decisions, results), on_rows)
 
     def _install(
-        self, tasks: TaskTable, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
+        self,
+        tasks: TaskTable,
+        decisions: Decisions,
+        results: ResultCache,
+        header: SnapshotHeader,
+        tables: tuple[Table, ...],
     ) -> None:
-        results = ResultCache()
         self.objects, results.rows, tasks.rows, tasks.deletions, results.opaque_index = tables[:5]
         prepared, decisions.table, results.renewals = tables[5:]
         results.evicted, results.opaque_bytes = EvictedRanges(header.evicted), header.opaque_bytes
