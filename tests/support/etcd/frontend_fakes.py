@@ -121,7 +121,15 @@ class PipelineHarness(FakeGroupBase):
         scheduler = Scheduler(lambda: 0.0, self._call_soon)
         self.reads = ReadQueue(store, self, header, callers, TIMEOUT_MS, self._schedule, scheduler, self.memory, quota)
         self.writes = WriteQueue(
-            self, header, callers, quota, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete
+            self,
+            header,
+            callers,
+            quota,
+            store.is_cleanup,
+            max_command_bytes,
+            TIMEOUT_MS,
+            self._schedule,
+            self._complete,
         )
 
     def _call_soon(self, callback: Callable[[], None]) -> None:

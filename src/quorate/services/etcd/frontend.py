@@ -113,6 +113,7 @@ class EtcdFrontend:
             self._header,
             self._authenticator,
             config.quota,
+            store.is_cleanup,
             options.max_request_bytes,
             timeout_ms,
             self._schedule_flush,

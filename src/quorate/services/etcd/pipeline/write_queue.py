@@ -22,16 +22,13 @@ from typing import Final
 from quorate.consensus.api.replica import Leadership
 from quorate.net.grpc.api import Call
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.net.wire.etcd.etcd_pb2 import TxnRequest
 from quorate.services.api import Cost, Flows, Group, RejectReason
 from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.tokens import AuthRevisionAhead
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
-from quorate.services.etcd.store.commands import GRANT, PUT, TXN
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.txn import has_puts
 
 REJECTION_ERRORS: Final[Mapping[RejectReason, EtcdError]] = MappingProxyType(
     {
@@ -56,6 +53,7 @@ class WriteQueue:
         header: HeaderWriter,
         authenticator: Authenticator,
         quota: StorageQuota,
+        is_cleanup: Callable[[bytes], bool],
         max_command_bytes: int,
         timeout_ms: int,
         schedule_flush: Callable[[], None],
@@ -66,6 +64,8 @@ class WriteQueue:
         self._authenticator = authenticator
         self._auth_store = authenticator.auth_store
         self._quota = quota
+        self._is_cleanup = is_cleanup
+        """Selects the commands that a full quota still accepts."""
         self._max_command_bytes = max_command_bytes
         self._timeout_ms = timeout_ms
         self._schedule_flush = schedule_flush
@@ -103,7 +103,7 @@ class WriteQueue:
         if self._has_stopped:
             _fail(waiter, EtcdError.STOPPED)
             return
-        if self._quota.is_reached() and self._adds_data(command):
+        if self._quota.is_reached() and not self._is_cleanup(command):
             _fail(waiter, EtcdError.NO_SPACE)
             return
         if not self._commands:
@@ -178,15 +178,10 @@ class WriteQueue:
             self._pending_count -= 1
             self._deadlines_ms.pop(waiter, None)
             return False
-        if self._quota.is_reached() and self._adds_data(command):
+        if self._quota.is_reached() and not self._is_cleanup(command):
             self._fail_all([waiter], EtcdError.NO_SPACE)
             return False
         return True
-
-    def _adds_data(self, command: bytes) -> bool:
-        command = self._auth_store.unwrap_command(command)[1]
-        kind = command[:1]
-        return kind in (PUT, GRANT) or (kind == TXN and has_puts(TxnRequest.FromString(command[1:])))
 
     def stop(self) -> None:
         """Fail all commands that have not been submitted, and reject new ones, because the node is shutting down."""

@@ -225,10 +225,13 @@ class EtcdStore:
         return results
 
     def is_cleanup(self, raw_command: bytes) -> bool:
-        """Implement `ShrinkableStore`."""
+        """Implement `ShrinkableStore`. A full quota accepts the same commands.
+
+        As in etcd, they include changes to permissions and alarms, which an operator may need before deleting keys.
+        """
         data = self.auth_store.unwrap_command(raw_command)[1]
         if data[:1] != command.TXN:
-            return data[:1] in (command.DELETE_RANGE, command.COMPACT, command.REVOKE, command.EXPIRE)
+            return data[:1] not in (command.PUT, command.GRANT)
         try:
             return not has_puts(pb.TxnRequest.FromString(data[1:]))
         except DecodeError:
