@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
+from quorate.consensus.registry import PROTOCOLS
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.lab.simulation.runtime.plan import Injection, RunResult
 from quorate.node.admin.health import readyz
 from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.monitoring.stall_detector import StallDetector
 from tests.support.simulation.fault_cluster import FaultHarness
 
 
@@ -79,3 +84,44 @@ def test_check_fails_if_hung_nodes_stay_connected(monkeypatch: pytest.MonkeyPatc
     harness.inject("hung-disk", "majority")
     harness.advance(12)
     assert [violation.check for violation in harness.violations] == ["hung disk"]
+
+
+def run_with_persistent_hang(protocol: str, target: str, slow_s: float) -> RunResult:
+    plan = generate_plan(1, PlanOptions(protocol, clients=3, operations_per_s=15, duration_s=5, faults=()))
+    return run(replace(plan, injections=(Injection("persistent-hung-disk", 3.0, 2.0, target, slow_s),)))
+
+
+@pytest.mark.parametrize("slow_s", [0.0, 1.0], ids=["inline", "threaded"])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.integration
+def test_all_clients_make_progress_while_the_leader_hangs_forever(protocol: str, slow_s: float) -> None:
+    result = run_with_persistent_hang(protocol, "leader", slow_s)
+    assert (result.violation, result.coverage["served without hung nodes"]) == (None, 1)
+
+
+def test_progress_is_not_required_while_a_majority_hangs_forever() -> None:
+    result = run_with_persistent_hang("raft", "majority", 1.0)
+    assert (result.violation, result.coverage["served without hung nodes"]) == (None, 0)
+
+
+@pytest.mark.parametrize("slow_s", [0.0, 1.0], ids=["inline", "threaded"])
+@pytest.mark.integration
+def test_only_a_restart_ends_a_persistent_hang(slow_s: float) -> None:
+    harness = start()
+    cluster, follower = harness.cluster, harness.follower()
+    harness.inject("persistent-hung-disk", str(follower), slow_s, for_s=1)
+    harness.advance(2)
+    harness.world.heal()
+    index = cluster.applied_index(follower)
+    harness.advance(30)
+    assert cluster.applied_index(follower) == index and harness.writes_within(1)
+    harness.world.crash(follower)()
+    harness.wait_for(lambda: cluster.applied_index(follower) > index)
+    assert not harness.violations
+
+
+@pytest.mark.integration
+def test_liveness_check_fails_if_clients_stay_on_a_node_that_hangs_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StallDetector, "is_disk_hung", lambda self: False)
+    violation = run_with_persistent_hang("raft", "leader", 1.0).violation
+    assert violation is not None and "without the hung nodes" in str(violation)

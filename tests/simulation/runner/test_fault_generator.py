@@ -85,7 +85,7 @@ def test_protocol_specific_sequences_are_generated_only_for_that_protocol() -> N
 def test_runs_use_different_sets_of_faults() -> None:
     fault_sets = [frozenset(injection.fault for injection in plan) for plan in _plans(100)]
     assert len(set(fault_sets)) > 80
-    assert sum(len(fault_set - {"hung-disk"}) == 1 for fault_set in fault_sets) >= 5
+    assert sum(len(fault_set - {"hung-disk", "persistent-hung-disk"}) == 1 for fault_set in fault_sets) >= 5
     assert sum(len(fault_set) > 12 for fault_set in fault_sets) >= 5
 
 
@@ -163,6 +163,8 @@ def test_cluster_recovers_from_random_faults(seed: int) -> None:
     harness = run_with_faults(seed, 20.0)
     assert not harness.violations
     harness.world.heal()
+    for node in harness.world.hung_nodes():
+        harness.world.crash(node)()
     harness.advance(12)
     assert not harness.violations
     harness.wait_for(lambda: not harness.world.operator.unsettled_reason(), within_s=40.0)
@@ -179,7 +181,7 @@ def test_heal_undoes_every_fault() -> None:
             name, 0.3
         )
         # Other tests cover the faults that `heal` does not undo.
-        if name not in ("corruption", "persistent-slow-disk"):
+        if name not in ("corruption", "persistent-slow-disk", "persistent-hung-disk"):
             harness.inject(name, target, amount)
     harness.advance(1.0)
     covered = set(harness.world.coverage)

@@ -29,7 +29,7 @@ from quorate.lab.simulation.faults.disks import (
     SlowDisk,
 )
 from quorate.lab.simulation.faults.groups import GroupChurn
-from quorate.lab.simulation.faults.hung_disk import HungDisk
+from quorate.lab.simulation.faults.hung_disk import HungDisk, PersistentHungDisk
 from quorate.lab.simulation.faults.leader_churn import LeaderChurn
 from quorate.lab.simulation.faults.members import MEMBER_FAULTS
 from quorate.lab.simulation.faults.network import (
@@ -77,6 +77,7 @@ _ALL: tuple[Fault, ...] = (
     FullDisk(),
     FailingDisk(),
     HungDisk(),
+    PersistentHungDisk(),
     Corruption(),
     ClockDrift(),
     ClockJump(),

@@ -1,18 +1,20 @@
-"""A simulator fault that makes disks hang, and a check of how the cluster reacts while they do.
+"""Simulator faults that make disks hang, and a check of how the cluster reacts while they do.
 
-The other faults are judged after they have ended. This one stands for a disk that never returns, so it lasts longer
-than any of the nodes' timeouts, and the cluster must cope with it in the meantime.
+The other faults are judged after they have ended, but the cluster must cope with these while they last. `HungDisk`
+outlasts all of the nodes' timeouts, and then the disks respond again. With `PersistentHungDisk`, they never do.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Collection, Iterator, Sequence
 from random import Random
 
 from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
+from quorate.lab.simulation.runtime.machine import Machine
 from quorate.lab.simulation.runtime.plan import Injection
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.node.admin.health import readyz
@@ -69,10 +71,61 @@ class HungDisk(Fault):
         return undo
 
 
+class PersistentHungDisk(Fault):
+    """A simulator fault that keeps the syncs of the target nodes from ever returning. Only a restart repairs a disk.
+
+    The hang continues in the healing phase, so all clients must make progress without these nodes. `amount` is as in
+    `HungDisk`.
+    """
+
+    name = "persistent-hung-disk"
+    description = "syncs never return until the node is killed, even after all other faults have ended"
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        # It starts late, because the next crash of the node ends it.
+        at_s = max(context.begin_s, context.end_s - random.uniform(2.0, 15.0))
+        target, slow_s = context.random_victim(random), random.choice([0.0, 1.0, 1.0])
+        return [Injection(self.name, at_s, context.end_s - at_s, target, slow_s)]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        nodes = [node for node in world.target_nodes(injection) if world.cluster.is_up(node)]
+        if nodes:
+            world.record_fault(injection, f"{nodes}, after {injection.amount:g} s")
+
+        def hang(node: int, machine: Machine) -> None:
+            if machine.alive:
+                world.until_restart(node, world.fault_state.hang_syncs(node, math.inf))
+
+        for node in nodes:
+            world.until_restart(node, world.fault_state.slow_syncs(node, THREADED_SYNC_S if injection.amount else 0.0))
+            world.simulation.after(injection.amount, hang, node, world.cluster.machine(node))
+        return None
+
+
+def can_serve_without(world: World, hung: Collection[int]) -> bool:
+    """Return whether the other nodes form every quorum, in each configuration that a replica of any group has."""
+    cluster = world.cluster
+    for node in cluster.nodes:
+        for group in () if node in cluster.starting else cluster.nodes[node].groups():
+            configuration = group.replica.configuration()
+            working = [
+                voter
+                for voter, incarnation in (configuration.voters | configuration.old_voters).items()
+                if voter not in hung
+                and cluster.group(voter, group.group_id) is not None
+                and incarnation.startswith(cluster.nodes[voter].local_identity().incarnation)
+            ]
+            sizes = quorum_sizes(group.protocol.name)
+            has_quorum = configuration.quorum().is_quorum(working) if sizes is None else len(working) >= max(sizes)
+            if configuration.voters and not has_quorum:
+                return False
+    return True
+
+
 def _is_undisturbed(world: World) -> bool:
     """Return whether no fault is active, and all nodes serve."""
     cluster = world.cluster
-    return not world.has_active_faults() and all(
+    return not (world.has_active_faults() or world.hung_nodes()) and all(
         cluster.is_serving(node) and cluster.disks[node].sync_s == SYNC_LATENCY_S for node in world.in_service
     )
 

@@ -34,6 +34,7 @@ AMOUNT_RANGES: Mapping[str, tuple[float, float]] = MappingProxyType(
         "slow-disk": (0.0, 100.0),
         "persistent-slow-disk": (0.0, 1.0),
         "hung-disk": (0.0, 100.0),
+        "persistent-hung-disk": (0.0, 100.0),
         "full-disk": (0.0, 1e12),
         "corruption": (1.0, 1_000.0),
         "leader-transfer": (MIN_INTERVAL_S, 1_000.0),

@@ -92,6 +92,8 @@ class World:
         self._healed = False
         self._pending_power_losses: dict[int, Undo] = {}
         """Nodes that will lose power during a disk operation, each with the callback to run then."""
+        self._persistent_hangs: dict[int, list[Undo]] = {}
+        """The nodes whose disk hangs until they restart, each with the functions that repair the disk then."""
         cluster.on_exit = self._on_node_exit
         cluster.on_power_loss = self._on_power_loss
         cluster.on_quarantine = self._on_quarantine
@@ -315,6 +317,14 @@ class World:
         self._holds[node][hold_id] = None
         return lambda: self._release(node, hold_id)
 
+    def until_restart(self, node: int, undo: Undo) -> None:
+        """Keep a fault that makes a running node's disk hang until the node restarts. `heal` does not end it."""
+        self._persistent_hangs.setdefault(node, []).append(undo)
+
+    def hung_nodes(self) -> list[int]:
+        """Return the running nodes whose disk hangs until they restart."""
+        return [node for node in self._persistent_hangs if self.cluster.is_up(node)]
+
     def corrupt(self, node: int, path: str, bit: int) -> None:
         """Flip a bit in a file of a node that is down."""
         assert not self.cluster.is_up(node), f"cannot corrupt the files of node {node} while it is running"
@@ -356,6 +366,8 @@ class World:
             self._start(node)
 
     def _start(self, node: int) -> None:
+        for undo in self._persistent_hangs.pop(node, ()):
+            undo()
         self.record_trace("start", "process starts", f"node-{node}")
         self.cluster.start(node)
         self.fault_state.on_node_started(node)

@@ -13,7 +13,7 @@ It uses a separate random generator, so it does not affect the rest of the sched
 
 With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
 moved and dropped during much of the run. The faults of sharded runs last as long. With some seeds, disks hang for
-longer than a burst. All these choices also use separate random generators.
+longer than a burst, or forever. All these choices also use separate random generators.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quorate.lab.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED
 from quorate.lab.simulation.faults.base import FaultContext
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import GroupChurn
-from quorate.lab.simulation.faults.hung_disk import HungDisk
+from quorate.lab.simulation.faults.hung_disk import HungDisk, PersistentHungDisk
 from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
 from quorate.lab.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
 from quorate.lab.simulation.runtime.plan import Injection
@@ -52,6 +52,8 @@ HUNG_DISK_PROBABILITY = 0.2
 """The fraction of seeds in which disks hang. In half of them, the hang replaces the bursts that overlap it, because its
 check needs an otherwise healthy cluster.
 """
+PERSISTENT_HANG_PROBABILITY = 0.15
+"""The fraction of seeds in which a disk hangs forever."""
 SHARD_FAULT_PROBABILITY = 0.65
 """The fraction of sharded runs that have each of the faults in `faults.shards`."""
 RARE_SCENARIO_PROBABILITY = 0.5
@@ -69,6 +71,9 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
     injections = [
         *_generate_lasting(Random(f"{seed}/lasting"), context, names, PersistentSlowDisk.name, SLOW_DISKS_PROBABILITY),
         *_generate_lasting(Random(f"{seed}/groups"), context, names, GroupChurn.name, GROUP_CHURN_PROBABILITY),
+        *_generate_lasting(
+            Random(f"{seed}/hung forever"), context, names, PersistentHungDisk.name, PERSISTENT_HANG_PROBABILITY
+        ),
         *_add_hung_disk(Random(f"{seed}/hung"), context, names, _generate_transient(seed, context, names)),
     ]
     for name in SHARDED_ONLY_FAULTS if context.is_sharded else ():
@@ -91,7 +96,8 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     These are background faults, bursts and possibly a rare-path scenario.
     """
     random = Random(f"{seed}/faults")
-    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name, HungDisk.name}
+    lasting = (PersistentSlowDisk.name, GroupChurn.name, HungDisk.name, PersistentHungDisk.name)
+    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, *lasting}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
     if not enabled:
         return []

@@ -11,6 +11,7 @@ may fail, but no invariant may be violated.
 
 In the *healing phase*, all faults end and the cluster must recover: it must have a leader, every client must make
 progress, and all members must converge to the same state. Finally, the histories that the clients recorded are checked.
+A disk that hangs forever still does while the clients must make progress. Its node is restarted only for the rest.
 
 The protocol invariants and the agreement between stores are checked throughout, and the first violation ends the run.
 
@@ -32,6 +33,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import choose_late_service
+from quorate.lab.simulation.faults.hung_disk import can_serve_without
 from quorate.lab.simulation.harness.cluster import (
     LATE_SERVICE_GROUP,
     PEER_PORT,
@@ -74,6 +76,8 @@ PROGRESS_TIMEOUT_S = 40.0
 """The time for all clients to make progress after the faults end. Sessions may have to expire and clients to
 reconnect.
 """
+HUNG_NODE_WAIT_S = 10.0
+"""The time after the faults end by which a hung node has disconnected, and the other nodes have started."""
 FINISH_TIMEOUT_S = 40.0
 MEMBERSHIP_TIMEOUT_S = 40.0
 """The time for membership changes to finish. Several nodes may have to resync, one after another."""
@@ -432,9 +436,11 @@ class _Run:
             self._world.schedule(plan.injections, FAULTS)
             simulation.run_until(plan.duration_s)
             self._world.heal()
+            grace_s = GRACE_OPERATIONS * plan.clients / plan.operations_per_s
+            if self._world.hung_nodes():
+                self._serve_without_hung_nodes(PROGRESS_TIMEOUT_S + grace_s)
             for workload in workloads:
                 workload.require_progress()
-            grace_s = GRACE_OPERATIONS * plan.clients / plan.operations_per_s
             self._wait_for(self._has_progress, PROGRESS_TIMEOUT_S + grace_s, "all clients to make progress")
             for workload in workloads:
                 workload.stop()
@@ -459,6 +465,22 @@ class _Run:
         for workload in workloads:
             for violation in workload.violations():
                 raise violation
+
+    def _serve_without_hung_nodes(self, timeout_s: float) -> None:
+        """Require progress while disks still hang, unless a quorum needs their nodes. Then restart these nodes."""
+        world = self._world
+        self.simulation.run_until(self.simulation.now_s + HUNG_NODE_WAIT_S)
+        for workload in self._workloads:
+            workload.require_progress()
+        self._wait_for(
+            lambda: self._has_progress() or not can_serve_without(world, world.hung_nodes()),
+            timeout_s,
+            f"all clients to make progress without the hung nodes {world.hung_nodes()}",
+        )
+        world.coverage["served without hung nodes"] += bool(world.hung_nodes()) and self._has_progress()
+        for node in world.hung_nodes():
+            world.crash(node)()
+        self._leaderless_since_s.clear()
 
     def _check_final_state(self) -> None:
         for stores in self._stores_by_group():

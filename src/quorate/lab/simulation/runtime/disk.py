@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 from dataclasses import dataclass, field
 from random import Random
 
@@ -156,7 +157,10 @@ class SimulatedDisk:
         self.failing_syncs = False
         """If true, syncs fail with EIO."""
         self.hung_until_s = 0.0
-        """No sync returns before this true time. One that runs on the event loop blocks the machine until then."""
+        """No sync returns before this true time. One that runs on the event loop blocks the machine until then.
+
+        It may be infinite.
+        """
         self.ops_until_power_loss: int | None = None
         """Number of operations that succeed before the machine loses power."""
         self.dir_changes_until_countdown = 0
@@ -338,6 +342,8 @@ class SimulatedDisk:
         return min_s + (max_s - min_s) * self._random.random()
 
     def sample_blocking_sync_s(self) -> float:
+        if self.hung_until_s == math.inf and self._machine is not None and self._machine.alive:
+            self._machine.block_forever()
         return self._remaining_hang_s() + self.sample_sync_s()
 
     async def wait_while_hung(self) -> None:

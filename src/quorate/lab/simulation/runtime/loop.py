@@ -141,6 +141,9 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                 handle = None
                 machine.busy_until_s = due_s = simulation.now_s + machine.spent_s
                 machine.spent_s = 0.0
+                if machine.is_blocked_forever:
+                    machine.busy_until_s, machine.alive = math.inf, True
+                    break
                 # Most iterations leave work for the next one. If no other event comes first, run it directly instead
                 # of passing it through the scheduler's queue.
                 iterations += 1

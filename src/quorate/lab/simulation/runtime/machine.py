@@ -18,7 +18,7 @@ CLOCK_READ_COST_S: Final = 5e-6
 
 
 class MachineLost(BaseException):
-    """Raised by a simulated operation during which the machine died.
+    """Raised by a simulated operation during which the machine died, or which never returns.
 
     It is not an `Exception`, so that a node's code does not treat it as an error that it can handle. Nothing that the
     code does while unwinding reaches the disk or the network.
@@ -43,6 +43,7 @@ class Machine:
         self.spent_s = 0.0
         """Time that the current iteration has spent so far, including blocking operations."""
         self.busy_until_s = 0.0
+        self.is_blocked_forever = False
         self.paused_until_s = 0.0
         self.wall_offset_ms = 0
         self.on_death: Callable[[], None] | None = None
@@ -91,6 +92,14 @@ class Machine:
     def spend(self, duration_s: float) -> None:
         """Block the running code for `duration_s` of virtual time."""
         self.spent_s += duration_s
+
+    def block_forever(self) -> None:
+        """Never return from the current operation. The kernel continues to receive data, until the machine is killed.
+
+        This raises `MachineLost`. The machine counts as dead until its event loop has unwound the stack.
+        """
+        self.is_blocked_forever, self.alive = True, False
+        raise MachineLost(self.host)
 
     def pause(self) -> None:
         """Pause the process as SIGSTOP does. The kernel continues to receive data."""
