@@ -36,6 +36,7 @@ from quorate.node.replication.messages import (
     ServiceReport,
     ShardReport,
     Sleep,
+    SnapshotRequest,
     StatusRequest,
     StatusResponse,
     Stopping,
@@ -43,6 +44,7 @@ from quorate.node.replication.messages import (
     WakeUp,
 )
 from quorate.node.replication.quiescence import Quiescence
+from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.membership.directory import replica_identity
@@ -58,6 +60,7 @@ class ReceivingNode(Protocol):
     status_stream: StatusStream
     backup_coordinator: BackupCoordinator
     leader_transfer: LeaderTransfer
+    snapshotter: Snapshotter
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
 
@@ -148,6 +151,9 @@ class MessageDispatcher:
             self._quiescence.on_sleep(peer, group, message)
         elif isinstance(message, WakeUp):
             self._quiescence.keep_awake(group.group_id)
+        elif isinstance(message, SnapshotRequest):
+            if group.replica.configuration().has_member(peer, incarnation):
+                self._node.spawn(self._node.snapshotter.on_request(group, peer, message), f"snapshot-to-{peer}")
         elif isinstance(message, TransferRequest):
             self._node.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
         else:

@@ -85,7 +85,8 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, directory: str = "snapshots") -> None:
         self._disk = disk
-        self._rejected_bytes = 0
+        self._rejected_bytes: dict[int, int] = {}
+        """The size of the last snapshot that was offered for each group, if it did not fit."""
         self.directory = directory
         self._partial_count = 0
         self._reserve_path = f"{directory}/{_RESERVE_NAME}"
@@ -147,19 +148,23 @@ class SnapshotStore:
         """Start receiving a snapshot file from a peer. Raises `DiskFullError` if it does not fit, or `OSError`."""
         path = snapshot_path(self.directory, group, index, term, service)
         info = SnapshotInfo(group, index, term, service, size_bytes, path)
+        self._rejected_bytes.pop(group, None)
         try:
             if self._disk.free_bytes() < size_bytes <= self.available_bytes():
                 self.resize_reserve(0)
             return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
         except DiskFullError:
-            self._rejected_bytes = size_bytes
+            self._rejected_bytes[group] = size_bytes
             raise
 
-    def lacks_space(self) -> bool:
-        """Return whether `receive` has rejected a snapshot for lack of space, and it still would not fit."""
-        if self._rejected_bytes and self._rejected_bytes <= self.available_bytes():
-            self._rejected_bytes = 0
-        return self._rejected_bytes > 0
+    def groups_without_space(self) -> set[int]:
+        """Return the groups whose last offered snapshot did not fit, and still would not. Raises `OSError`."""
+        if self._rejected_bytes:
+            available_bytes = self.available_bytes()
+            self._rejected_bytes = {
+                group: size_bytes for group, size_bytes in self._rejected_bytes.items() if size_bytes > available_bytes
+            }
+        return set(self._rejected_bytes)
 
     def open(self, info: SnapshotInfo) -> Generator[bytes]:
         """Yield the snapshot's slices as they were written.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from quorate.services.registry import SERVICES
 from quorate.storage.backup import open_snapshots
 from tests.support.conformance.driver import Client, Refused, StartDriver
+from tests.support.conformance.drivers import running_drivers
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.small_disks import SmallDisk, mounted_disk
 
@@ -70,3 +72,39 @@ def test_full_volume_allows_a_backup_and_recovers_after_deletions(
         client.delete(key)
     driver.free_deleted_entries()
     eventually(lambda: can_write(client, "after"), "writes are accepted again")
+
+
+@pytest.mark.parametrize(
+    "service", [pytest.param(name, marks=() if name == "etcd" else pytest.mark.soak) for name in SERVICES]
+)
+def test_follower_that_filled_up_first_recovers_after_deletions(disk: SmallDisk, service: str, tmp_path: Path) -> None:
+    settings = {"storage": STORAGE, "timing": {"election_timeout_ms": 2_000}}
+    with running_drivers(tmp_path, [service], settings, 3, {2: disk.directory / "data"}) as drivers:
+        driver, keys = drivers[service], [f"key-{number}" for number in range(300)]
+        follower, client = driver.cluster.node(2), driver.connect(driver.root)
+
+        def write(key: str) -> bool:
+            nonlocal client
+            with suppress(OSError):
+                return can_write(client, key)
+            client = driver.connect(driver.root)  # The small node may have transferred its leadership.
+            return False
+
+        for key in keys:
+            eventually(partial(write, key), "the other nodes accept writes")
+        eventually(lambda: follower.require_status().disk_full, "the follower is full")
+        assert follower.require_status().applied_index < driver.node.require_status().applied_index
+
+        for key in keys[1:]:
+            client.delete(key)
+        driver.free_deleted_entries()
+        index = driver.node.require_status().applied_index
+
+        def has_recovered() -> bool:
+            status = follower.status()
+            return status is not None and not status.disk_full and status.applied_index >= index
+
+        eventually(has_recovered, "the follower has recovered", within_s=60)
+        follower.kill()
+        driver.cluster.start_node(follower)
+        eventually(has_recovered, "the follower has restarted from its files")

@@ -523,11 +523,16 @@ def quota_settings(quota_bytes: int) -> dict[str, dict[str, int]]:
 
 @contextmanager
 def running_drivers(
-    directory: Path, services: Sequence[str], settings: Mapping[str, Any], node_count: int = 1
+    directory: Path,
+    services: Sequence[str],
+    settings: Mapping[str, Any],
+    node_count: int = 1,
+    data_directories: Mapping[int, Path] | None = None,
 ) -> Iterator[Mapping[str, Driver]]:
     """Run a cluster with these services and additional settings, and provide the drivers of its first node."""
     sections = {name: {**DRIVERS[name].configure(directory), **settings.get(name, {})} for name in services}
-    cluster = Cluster(directory, node_count, {**settings, **sections}, services=services)
+    all_settings = {**settings, **sections}
+    cluster = Cluster(directory, node_count, all_settings, data_directories=data_directories, services=services)
     drivers: dict[str, Driver] = {}
     try:
         cluster.start()

@@ -23,12 +23,14 @@ from quorate.services.zookeeper.service import ZOOKEEPER
 class FaultHarness:
     """A running cluster with invariant checks, plus client hosts that are initially idle."""
 
-    def __init__(self, nodes: int = 3, clients: int = 2, seed: int | str = "stage", spares: int = 0) -> None:
+    def __init__(
+        self, nodes: int = 3, clients: int = 2, seed: int | str = "stage", spares: int = 0, protocol: str = "raft"
+    ) -> None:
         self.simulation = Simulation(seed)
         self.violations: list[Violation] = []
         self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
         self.observer = InvariantObserver(range(nodes), self.violations.append, self.message_faults)
-        settings = ClusterSettings(nodes, [ZOOKEEPER], spares=spares)
+        settings = ClusterSettings(nodes, [ZOOKEEPER], protocol, spares=spares)
         self.cluster = SimulatedCluster(self.simulation, settings, protocols=self._protocols)
         self.world = World(
             self.simulation,

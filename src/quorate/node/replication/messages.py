@@ -87,6 +87,13 @@ class DiskStatus(Message, frozen=True, array_like=True, tag="DiskStatus", gc=Fal
     full: bool
 
 
+class SnapshotRequest(Message, frozen=True, array_like=True, tag="SnapshotRequest", gc=False):
+    """Asks the leader for a snapshot of at most `max_bytes`, because the sender has no space to catch up otherwise."""
+
+    commit_index: BoundedInt
+    max_bytes: BoundedInt
+
+
 class PauseForwarding(Message, frozen=True, array_like=True, tag="PauseForwarding", gc=False):
     """Asks a follower to stop forwarding commands in this term, because the leader is about to transfer leadership."""
 
@@ -325,6 +332,7 @@ NodeMessage: TypeAlias = (
     | ForwardRejected
     | ServiceMessage
     | DiskStatus
+    | SnapshotRequest
     | PauseForwarding
     | ForwardingPaused
     | ResumeForwarding

@@ -1,12 +1,16 @@
 """Schedules, writes, loads, verifies and sends snapshots, in chunks so that the event loop stays responsive.
 
 The first chunk of a snapshot file is the group's `SnapshotHeader`. The remaining chunks belong to the store.
+
+A follower that fills up before the others cannot store the entries that it has missed, so it never sees the deletions
+that follow them. It therefore asks the leader for a snapshot that fits, and installs it like any other.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from itertools import chain
@@ -25,6 +29,7 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.messages import SnapshotRequest
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
 from quorate.services.api import SnapshotChunks, SnapshotLoader, Store
 from quorate.storage.disk.api import DiskFullError, File
@@ -41,6 +46,10 @@ RETRY_DELAY_MS = 30_000
 FULL_DISK_RETRY_DELAY_MS = 1_000
 """While writes are rejected, a snapshot is retried after this time plus five times the duration of the last attempt."""
 SPACE_CHECK_INTERVAL_MS = 250
+REQUEST_INTERVAL_MS = 1_000
+"""How often a follower without space asks the leaders for snapshots."""
+REFRESH_DELAY_MS = 2_000
+"""For such a follower, a leader replaces its snapshot after this time plus ten times the duration of the last one."""
 ENTRY_OVERHEAD_BYTES = 250
 """The memory of a log entry in addition to its payload."""
 
@@ -129,6 +138,11 @@ class Snapshotter:
         self._full_disk_turn = 0
         self._started_ms = 0
         self._next_space_check_ms = 0
+        self._next_request_ms = 0
+        self._refresh_at_ms: dict[int, int] = {}
+        """The time from which a `SnapshotRequest` may cause a new snapshot of each group."""
+        self._transfers = Counter[tuple[int, int]]()
+        """The number of snapshots that are being sent, by group ID and peer."""
         self._is_space_low = False
         """Whether the next snapshot would no longer fit if the WAL grew by two more segments."""
         self._has_run_out_of_space = False
@@ -152,6 +166,7 @@ class Snapshotter:
             self._next_space_check_ms = now_ms + SPACE_CHECK_INTERVAL_MS
             with suppress(OSError):  # The next check tries again.
                 self._check_space()
+                self._request_from_leaders(now_ms)
         is_stuck = self._has_run_out_of_space and self._wal.is_full
         if is_stuck:
             self._retry_at_ms = min(self._retry_at_ms, self._full_disk_retry_at_ms)
@@ -205,6 +220,27 @@ class Snapshotter:
         if wanted_bytes != reserve_bytes and not self._pinned_write_lock.locked():
             self._snapshots.resize_reserve(wanted_bytes)
 
+    def _request_from_leaders(self, now_ms: int) -> None:
+        """Ask for the snapshots that would free space, or replace one that did not fit. Raises `OSError`."""
+        rejected = self._snapshots.groups_without_space()
+        if now_ms < self._next_request_ms or not (rejected or self._wal.is_full):
+            return
+        self._next_request_ms = now_ms + REQUEST_INTERVAL_MS
+        available_bytes, pinning_group = self._snapshots.available_bytes(), self._wal.pinning_group()
+        for group_id, group in self._groups.items():
+            leader, max_bytes = group.leadership.leader, available_bytes
+            if leader is None or leader == group.node_id or group.is_installing():
+                continue
+            if group_id not in rejected:
+                if not self._wal.is_full:
+                    continue
+                if group_id != pinning_group:
+                    # Each installation writes to the part of the WAL that is kept for votes, so it must gain space.
+                    max_bytes = min(max_bytes, _estimate_snapshot_bytes(group) - self._wal.segment_bytes // 16)
+            if max_bytes > 0:
+                self._host.send(group_id, leader, SnapshotRequest(group.replica.status().commit_index, max_bytes))
+                self._host.schedule()
+
     def lacks_space(self, groups: Iterable[ReplicatedGroup]) -> bool:
         """Return whether the disk may have no space for new snapshots of these groups."""
         if self._has_run_out_of_space or self._wal.is_full:
@@ -217,6 +253,7 @@ class Snapshotter:
     def remove_group(self, group_id: int) -> list[asyncio.Task[None]]:
         """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""
         self._requested.pop(group_id, None)
+        self._refresh_at_ms.pop(group_id, None)
         self._corrupt_indexes.pop(group_id, None)
         tasks = [self._install_tasks[group_id]] if group_id in self._install_tasks else []
         if self._snapshot_task is not None and self._snapshot_group == group_id:
@@ -365,6 +402,8 @@ class Snapshotter:
             raise
         self._has_run_out_of_space = False
         self._next_space_check_ms = 0
+        now_ms = self._host.now_ms()
+        self._refresh_at_ms[group.group_id] = now_ms + REFRESH_DELAY_MS + 10 * group.shard_count * (now_ms - start_ms)
         group.bytes_since_snapshot -= pinned.log_bytes
         group.on_snapshot_taken(info.index, info.size_bytes)
         self._clear_corruption(info)
@@ -376,7 +415,7 @@ class Snapshotter:
             group.group_id,
             index,
             info.size_bytes,
-            (self._host.now_ms() - start_ms) / 1000,
+            (now_ms - start_ms) / 1000,
         )
         return info
 
@@ -539,6 +578,25 @@ class Snapshotter:
 
     # --- transfers between peers -------------------------------------------------------------
 
+    async def on_request(self, group: ReplicatedGroup, peer: int, request: SnapshotRequest) -> None:
+        """Send the newest snapshot to a follower that is behind, if it fits. Otherwise take one for its next request.
+
+        Only a new snapshot shows whether clients have deleted enough. Sending one that the replica did not ask for is
+        safe, because it holds only committed entries, and every protocol tolerates late and duplicate snapshots.
+        """
+        if not (self._is_running(group) and group.is_ready_leader()) or self._transfers[group.group_id, peer]:
+            return
+        if peer in group.replica.status().caught_up:
+            return
+        try:
+            info = self.newest(group.group_id)
+        except OSError:
+            return  # The follower asks again.
+        if info is not None and info.index > request.commit_index and info.size_bytes <= request.max_bytes:
+            await self.send(group.group_id, SendSnapshot(peer, group.leadership.term))
+        elif self._host.now_ms() >= max(self._retry_at_ms, self._refresh_at_ms.get(group.group_id, 0)):
+            self.start(group)
+
     async def send(self, group_id: int, request: SendSnapshot) -> None:
         """Send the newest snapshot to a peer and report the outcome to the replica, which may retry."""
         group = self._groups.get(group_id)
@@ -546,6 +604,8 @@ class Snapshotter:
             return
         sent_index: int | None = None
         info = self.newest(group_id)
+        transfer = Counter([(group_id, request.to)])
+        self._transfers += transfer
         try:
             if info is None:
                 raise SuspectSnapshotError("no usable snapshot is available yet")
@@ -563,6 +623,8 @@ class Snapshotter:
             self._metrics.peer_failures["snapshot"] += 1
             if isinstance(error, SuspectSnapshotError):
                 await self.verify(group, info)
+        finally:
+            self._transfers -= transfer
         if self._is_running(group):
             self._host.step(group_id, SnapshotSent(request.to, sent_index))
 

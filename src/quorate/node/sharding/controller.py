@@ -153,7 +153,7 @@ class PlacementController:
             can_lead=now_ms >= self._abdicated_until_ms
             and not self._disks.is_local_full()
             and not any(group.service_name in problems for group in groups),
-            lacks_snapshot_space=self._snapshots.lacks_space(),
+            lacks_snapshot_space=bool(self._snapshots.groups_without_space()),
         )
         for peer in self._live_peers():
             self._host.send(CLUSTER_GROUP, peer, report)
