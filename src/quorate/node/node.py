@@ -823,7 +823,9 @@ class _NodeGroupHost:
         self.when_durable = driver.when_durable
         self.send = outbox.send
         self.send_applied_indexes = lambda to: node.peer_status.send_applied_indexes(to)
-        self.have_applied = lambda *args: node.peer_status.have_applied(*args)
+        self.have_applied = lambda group_id, index, nodes: node.peer_status.have_applied(
+            group_id, index, {*nodes} - disk_tracker.full_peers()
+        )
         self.install_snapshot = lambda group_id, index: node.snapshotter.install(group_id, index)
         self.on_leadership_change = monitor.on_leadership_change
         self.transfer_leadership = node.start_leader_transfer

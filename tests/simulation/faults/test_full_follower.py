@@ -9,6 +9,7 @@ import pytest
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.simulation.harness.cluster import client_host
+from quorate.node.replication.admission import LARGE_COMMAND_BYTES, MAX_APPLY_WAIT_MS
 from tests.support.simulation.fault_cluster import FaultHarness
 
 PATHS = [f"/{number}" for number in range(300)]
@@ -49,3 +50,11 @@ def test_follower_catches_up_after_deletions(protocol: str, was_down: bool) -> N
     harness.world.crash(follower, power_loss=True)()
     harness.wait_for(lambda: cluster.applied_index(follower) == cluster.applied_index(leader))
     assert not harness.violations
+
+
+def test_full_follower_does_not_delay_large_writes() -> None:
+    harness = FaultHarness()
+    harness.inject("full-disk", str(harness.follower()))
+    harness.start_writer(0, size_bytes=LARGE_COMMAND_BYTES, pause_s=0.05)
+    harness.wait_for(lambda: harness.writes_done > 10)
+    assert harness.writes_within(1) > 2 * 1_000 / MAX_APPLY_WAIT_MS
