@@ -262,6 +262,9 @@ class SnapshotWriter:
             self.abort()
             raise
 
+    def written_bytes(self) -> int:
+        return self._offset
+
     async def write(self, slice_: bytes) -> None:
         """Append a slice, and sync if enough unsynced data has accumulated. Raises `DiskFullError` or `OSError`."""
         self._append(self._encoder.slice(slice_))

@@ -5,7 +5,10 @@ Each case starts a node, because a process rarely returns freed memory. `pytest 
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -14,6 +17,7 @@ from quorate.services.registry import SERVICES
 from tests.support.conformance.driver import Refused, StartDriver
 from tests.support.conformance.drivers import quota_settings
 from tests.support.conformance.shapes import COMMON_SHAPES, SHAPES
+from tests.support.e2e.preload import FAULTY_DISK, build_library
 
 pytestmark = pytest.mark.processes
 
@@ -49,3 +53,37 @@ def test_full_quota_needs_less_than_twice_as_much_memory(start_driver: StartDriv
     assert ratio < MEMORY_PER_QUOTA_BYTE
     if "results" not in shape:  # These may take only a part of the quota, or expire meanwhile.
         assert driver.node.get_json("/status")["quotas"][service]["used_bytes"] > 0.7 * quota_bytes
+
+
+@pytest.mark.parametrize("is_disk_slow", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_overwrites_at_a_nearly_full_quota_need_less_than_twice_as_much_memory(
+    start_driver: StartDriver, service: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_disk_slow: bool
+) -> None:
+    """While a snapshot is being written, the node holds the overwritten values and a log that keeps growing."""
+    monkeypatch.setenv("LD_PRELOAD", str(build_library(tmp_path, FAULTY_DISK)))
+    monkeypatch.setenv("DISK_FAULTS", str(tmp_path))
+    driver, value, client_count = start_driver(quota_settings(LARGE_QUOTA_BYTES)), b"x" * 100_000, 8
+    keys = [f"key-{number}" for number in range(int(0.93 * LARGE_QUOTA_BYTES / len(value)))]
+    clients = [driver.connect(driver.root) for _ in range(client_count)]
+    for client in clients:
+        client.write(keys[0], value)
+    idle_bytes = driver.node.resident_bytes()
+    driver.free_deleted_entries()
+    clients[0].create_many(keys[1:], value)
+    if is_disk_slow:
+        (tmp_path / "slow").touch()
+
+    def overwrite(number: int) -> None:
+        own_keys = keys[number::client_count]
+        for key in Random(number).sample(own_keys, len(own_keys)) * 2:
+            try:
+                clients[number].write(key, value)
+            except Refused:
+                with suppress(Refused):
+                    driver.free_deleted_entries()
+
+    with ThreadPoolExecutor(client_count) as pool:
+        list(pool.map(overwrite, range(client_count)))
+    ratio = (driver.node.peak_resident_bytes() - idle_bytes) / LARGE_QUOTA_BYTES
+    print(f"{service} overwrites: {ratio:.2f} bytes of memory per byte of quota")
+    assert ratio < MEMORY_PER_QUOTA_BYTE

@@ -268,6 +268,10 @@ class Node:
         pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
+    def peak_resident_bytes(self) -> int:
+        """Return the largest resident set size that the process has had."""
+        return int(Path(f"/proc/{self.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) << 10
+
     def segments(self) -> list[Path]:
         """Return the WAL segment files, oldest first."""
         return sorted((self.data / "log").glob("*.segment"))

@@ -67,6 +67,8 @@ LINGER_MIN_COMMANDS = 32
 """While an entry with at least this many commands is in flight, new commands accumulate for the next entry."""
 LINGER_MS = 4
 """The maximum time that commands accumulate, so that entries are still pipelined to distant peers."""
+SNAPSHOT_WAIT_MS = 5
+"""How often a leader checks whether its snapshot has caught up with the log."""
 MAX_LATENCY_SAMPLES = 256
 MAX_PAUSE_MS = 2_000
 """A paused node resumes after this time if it learns nothing more about the leadership transfer."""
@@ -164,6 +166,8 @@ class ProposalQueue:
         """The time since which commands have been pending with no reachable leader."""
         self._pause: _TransferPause | None = None
         self._is_frozen = False
+        self.is_snapshot_behind: Callable[[], bool] | None = None
+        """Set while the group writes a snapshot. The leader proposes nothing while it returns True."""
         self._callbacks: FrontendCallbacks | None = None
 
     def attach(self, callbacks: FrontendCallbacks) -> None:
@@ -241,6 +245,9 @@ class ProposalQueue:
                 if in_flight_bytes >= self._propose_limit_bytes:
                     break
                 if in_flight_bytes and (self._should_linger() or self._should_delay(0, in_flight_bytes)):
+                    break
+                if self.is_snapshot_behind is not None and self.is_snapshot_behind():
+                    self._host.schedule_in(SNAPSHOT_WAIT_MS)
                     break
                 if self._host.rejects_writes(self._group_id):
                     self._keep_only_cleanup(rejected)

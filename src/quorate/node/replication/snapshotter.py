@@ -421,14 +421,27 @@ class Snapshotter:
 
     async def _write_file(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
         writer = self._snapshots.create(group.group_id, pinned.index, pinned.term, group.service_name)
+        expected_bytes = max(1, group.snapshot_bytes + pinned.log_bytes)
+
+        def is_behind() -> bool:
+            # Until the snapshot is complete, each write stays in the log, and so does the value that it replaces in the
+            # store. The log may therefore grow only in step with the snapshot, by `max_log_bytes` in total.
+            entry_count = group.applied_index - pinned.index
+            growth_bytes = group.bytes_since_snapshot - pinned.log_bytes + ENTRY_OVERHEAD_BYTES * entry_count
+            progress = min(1.0, writer.written_bytes() / expected_bytes)
+            return growth_bytes > (0.25 + 0.75 * progress) * group.max_log_bytes / group.shard_count
+
+        group.proposals.is_snapshot_behind = is_behind
         try:
             await writer.write(msgspec.msgpack.encode(pinned.header))
-            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler)
+            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler, is_behind)
             pinned.close()
             return await writer.finish()
         except BaseException:
             writer.abort()
             raise
+        finally:
+            group.proposals.is_snapshot_behind = None
 
     def _clear_corruption(self, info: SnapshotInfo) -> None:
         """Clear the group's corruption marker if the new snapshot supersedes the corrupt one."""
@@ -666,14 +679,18 @@ def find_snapshot(snapshots: SnapshotStore, group_id: int, index: int) -> Snapsh
 
 
 async def write_chunks(
-    writer: SnapshotWriter, chunks: Iterable[bytes], clock: Callable[[], float], scheduler: Scheduler
+    writer: SnapshotWriter,
+    chunks: Iterable[bytes],
+    clock: Callable[[], float],
+    scheduler: Scheduler,
+    is_behind: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Produce and write chunks at background priority. Raises `OSError`."""
+    """Produce and write chunks at background priority, and without pauses while `is_behind`. Raises `OSError`."""
     chunk_start_s = clock()
     for chunk in chunks:
         await writer.write(chunk)
         elapsed_s = clock() - chunk_start_s
-        if elapsed_s > SLOW_CHUNK_S:
+        if elapsed_s > SLOW_CHUNK_S and not is_behind():
             await asyncio.sleep(elapsed_s)
         await scheduler.turn(Priority.BACKGROUND)
         chunk_start_s = clock()
