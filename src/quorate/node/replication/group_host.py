@@ -84,7 +84,7 @@ class GroupHost(Protocol):
         ...
 
     def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:
-        """Return whether all connected `nodes`, except those with a full disk, have reported that they applied `index`."""
+        """Return whether all connected `nodes`, except those with a full disk, report that they applied `index`."""
         ...
 
     def install_snapshot(self, group_id: int, index: int) -> None:

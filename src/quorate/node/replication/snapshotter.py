@@ -425,11 +425,11 @@ class Snapshotter:
 
         def is_behind() -> bool:
             # Until the snapshot is complete, each write stays in the log, and so does the value that it replaces in the
-            # store. The log may therefore grow only in step with the snapshot, by `max_log_bytes` in total.
+            # store. The log may therefore grow only in step with the snapshot, by half of `max_log_bytes` in all.
             entry_count = group.applied_index - pinned.index
             growth_bytes = group.bytes_since_snapshot - pinned.log_bytes + ENTRY_OVERHEAD_BYTES * entry_count
             progress = min(1.0, writer.written_bytes() / expected_bytes)
-            return growth_bytes > (0.25 + 0.75 * progress) * group.max_log_bytes / group.shard_count
+            return growth_bytes > (0.25 + 0.75 * progress) * group.max_log_bytes / 2 / group.shard_count
 
         group.proposals.is_snapshot_behind = is_behind
         try:
