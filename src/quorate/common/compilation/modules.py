@@ -68,6 +68,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.etcd.pipeline.write_queue",
             "quorate.services.etcd.rpc.kv",
             "quorate.services.etcd.rpc.require_leader",
+            "quorate.services.zookeeper.server.stats",
             "quorate.services.zookeeper.store.acls",
             "quorate.services.zookeeper.store.bulk_children",
             "quorate.services.zookeeper.store.frequent_writes",

@@ -7,7 +7,7 @@ iteration. Nothing but the metrics depends on these times, so simulations stay d
 
 from __future__ import annotations
 
-from time import perf_counter
+import time
 from typing import Final
 
 from quorate.common.runtime.histogram import Histogram
@@ -16,6 +16,8 @@ OTHER_OPERATION: Final = "other"
 """Stands for all requests that name no known operation, because clients must not be able to create series."""
 MIN_PATIENCE_S: Final = 1.0
 """If a client waits this long for a response and then gives up, the server is at fault."""
+_clock_s: Final = time.perf_counter
+"""Compiled code looks up an imported function in the module's dictionary for each call, but not a constant."""
 
 
 class OperationMetrics:
@@ -32,9 +34,14 @@ class OperationMetrics:
         self.errors: dict[tuple[str, bool], int] = {}
         """The number of failed requests, by error code and by whether the server was at fault."""
 
-    def record(self, received_s: float, count: int = 1) -> None:
-        """Record the end of `count` requests that were received when `time.perf_counter()` was `received_s`."""
-        self.latency.observe(perf_counter() - received_s, count)
+    def record(self, received_s: float, count: int = 1) -> float:
+        """Record the end of `count` requests that were received when `time.perf_counter()` was `received_s`.
+
+        Return their latency in seconds.
+        """
+        latency_s = _clock_s() - received_s
+        self.latency.observe(latency_s, count)
+        return latency_s
 
     def count_error(self, code: str, is_server_fault: bool, count: int = 1) -> None:
         """Count failed requests. The caller also records their end."""
@@ -48,7 +55,7 @@ class OperationMetrics:
         ends this way.
         """
         if not self.is_long_running:
-            self.count_error(code, perf_counter() - received_s >= MIN_PATIENCE_S)
+            self.count_error(code, _clock_s() - received_s >= MIN_PATIENCE_S)
 
 
 class RequestMetrics:

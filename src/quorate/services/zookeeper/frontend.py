@@ -48,7 +48,6 @@ from quorate.services.zookeeper.server.handlers import encode_event
 from quorate.services.zookeeper.server.reply_queue import REPLY_FRAME_HEADER, REPLY_HEADER_BYTES
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
-from quorate.services.zookeeper.server.stats import count_error
 from quorate.services.zookeeper.server.write_batcher import PendingConnect, PendingExpiry, Waiter, WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
@@ -219,8 +218,8 @@ class ZooKeeperFrontend:
             if scheduler.store_waiters:
                 scheduler.resume_store_waiters()
             return
-        self.counters.record_completed(len(waiters), self.group.now_ms())
-        pack, operations = REPLY_FRAME_HEADER.pack, self.context.operations
+        self.counters.outstanding_commands -= len(waiters)
+        pack, add_to_batch = REPLY_FRAME_HEADER.pack, self.counters.add_to_batch
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):
             if events and not (has_no_watches and events[-1][EVENT_TYPE_INDEX] < commands.SESSION_OPENED):
                 self._publish(zxid, events)
@@ -236,10 +235,8 @@ class ZooKeeperFrontend:
                 )
                 continue
             in_flight.popleft()
-            operations[waiter.op].record(waiter.received_s)
             code = error or (multi_error(body) if waiter.op == 14 and not events else 0)  # 14 is multi.
-            if code:
-                count_error(operations[waiter.op], code)
+            add_to_batch(waiter.op, code, waiter.received_s)
             if waiter.audited is not None:
                 waiter.audit_outcome(error, body)
             elif code and code == ErrorCode.NO_AUTH and connection.audit is not None:
@@ -253,6 +250,7 @@ class ZooKeeperFrontend:
                 connection.unpause(PauseReason.PENDING_WRITES)
             if not connection.is_flush_scheduled:
                 scheduler.schedule(connection)
+        self.counters.end_batch()
         if scheduler.store_waiters:
             scheduler.resume_store_waiters()
 
@@ -274,7 +272,7 @@ class ZooKeeperFrontend:
         Otherwise abort connections that lost a write, and discard their later writes, even if the client has
         disconnected.
         """
-        self.counters.record_completed(len(waiters), self.group.now_ms())
+        self.counters.outstanding_commands -= len(waiters)
         to_close: dict[Connection, None] = {}
         for waiter in waiters:
             if isinstance(waiter, PendingExpiry):

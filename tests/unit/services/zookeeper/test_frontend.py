@@ -109,7 +109,7 @@ def test_pipelining_clients_do_not_starve_others_and_keep_their_order(operations
                 assert [(xid, code) for xid, _, code, _ in replies] == [(xid, 0) for xid in xids]
                 before += operations * sum(zxid < light_zxid for _, zxid, _, _ in replies)
             assert before < 1.2 * MAX_OUTSTANDING_WRITES
-            assert cluster.nodes[1].frontend.counters.outstanding_commands() == 0
+            assert cluster.nodes[1].frontend.counters.outstanding_commands == 0
 
     on_simulated_loop(work)
 
@@ -560,7 +560,7 @@ def test_no_write_follows_a_queued_write_that_was_dropped(cause: str) -> None:
             node.group.admission.flush()
             await asyncio.sleep(0.1)
             assert node.store.tree.get(b"/later") is None and not connection.is_active()
-            assert node.frontend.counters.outstanding_commands() == 0
+            assert node.frontend.counters.outstanding_commands == 0
 
     on_simulated_loop(work)
 

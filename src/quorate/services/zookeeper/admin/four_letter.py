@@ -161,10 +161,9 @@ def _srvr(server: ServerView, *, lists_clients: bool = False) -> Iterator[str]:
         yield "Clients:\n"
         yield from _truncate(f" {_describe_connection(client)})\n" for client in _copy(server.connections))
         yield "\n"
-    counters, (received, sent) = server.counters, server.packets()
-    latency = f"{counters.latency_min_ms}/{counters.latency_average_ms():.4f}/{counters.latency_max_ms}"
+    (min_ms, average_ms, max_ms), (received, sent) = server.counters.latency_ms(), server.packets()
     yield (
-        f"Latency min/avg/max: {latency}\n"
+        f"Latency min/avg/max: {min_ms}/{average_ms:.4f}/{max_ms}\n"
         f"Received: {received}\n"
         f"Sent: {sent}\n"
         f"Connections: {len(server.connections)}\n"
@@ -181,14 +180,15 @@ def _srst(server: ServerView) -> Iterator[str]:
 
 
 def _mntr(server: ServerView) -> Iterator[str]:
-    status, counters, totals = server.group.describe(), server.counters, server.store.stats()
+    status, totals = server.group.describe(), server.store.stats()
+    min_ms, average_ms, max_ms = server.counters.latency_ms()
     mode, (received, sent) = _mode(server, status), server.packets()
     metrics: dict[str, object] = {
         "version": FULL_VERSION,
         "server_state": mode,
-        "avg_latency": f"{counters.latency_average_ms():.4f}",
-        "max_latency": counters.latency_max_ms,
-        "min_latency": counters.latency_min_ms,
+        "avg_latency": f"{average_ms:.4f}",
+        "max_latency": max_ms,
+        "min_latency": min_ms,
         "packets_received": received,
         "packets_sent": sent,
         "num_alive_connections": len(server.connections),

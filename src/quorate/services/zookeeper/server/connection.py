@@ -28,7 +28,6 @@ from typing import Final, Protocol, cast
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.net.server.request_metrics import OperationMetrics
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse, Op, ReconfigRequest
@@ -45,7 +44,6 @@ from quorate.services.zookeeper.server.request_buffer import (
     RequestBuffer,
 )
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
-from quorate.services.zookeeper.server.stats import count_error
 from quorate.services.zookeeper.store.commands import write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
@@ -214,8 +212,8 @@ class Connection(asyncio.Protocol):
         """Size of a large backlog. This and the unsent replies count against the shared output budget."""
         self.received_s = 0.0
         """The value of `perf_counter` when the socket was last read. Request latencies are measured from it."""
-        self.pending_request: tuple[OperationMetrics, float] | None = None
-        """The metrics and the `received_s` of the request for which parsing is paused, such as a sync."""
+        self.pending_request: tuple[int, float] | None = None
+        """The operation and the `received_s` of the request for which parsing is paused, such as a sync."""
         self.request_count = 0
         self.request_count_at_reset = 0
         """The requests that had been answered at the last `crst` command."""
@@ -485,12 +483,7 @@ class Connection(asyncio.Protocol):
         self.replies.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
         self.scheduler.schedule(self)
         self.request_count += count
-        context = self.context
-        context.counters.requests += count
-        if hits or misses:
-            context.operations[4].record(self.received_s, hits + misses)  # 4 is getData.
-            if misses:
-                context.operations[4].count_error("NO_NODE", False, misses)
+        self.context.counters.end_pass(count, hits, misses, self.received_s)
 
     def _ping(self) -> None:
         if self.local_session:
@@ -530,7 +523,7 @@ class Connection(asyncio.Protocol):
         if self.audit is not None:
             self.audit.record_request(op, record, code)
         if isinstance(body, bytes):
-            self._record(op, code)
+            self.context.counters.add_to_batch(op, code, self.received_s)
             return self.replies.add(xid, code, body)
         if body is not None:
             self.pause_reasons |= PauseReason.BUILDING_REPLY
@@ -660,9 +653,7 @@ class Connection(asyncio.Protocol):
         """Fail a write with `code`. If earlier writes are still in flight, the reply is held until they complete."""
         write.audit_outcome(code)
         if self.state is not ConnectionState.CLOSED:
-            operation = self.context.operations[write.op]
-            operation.record(write.received_s)
-            count_error(operation, code)
+            self.context.counters.record(write.op, code, write.received_s)
         self.replies.reject(write, code, self.state is ConnectionState.MOVED)
         if not self.replies.in_flight:
             self.unpause(PauseReason.PENDING_WRITES)
@@ -709,34 +700,29 @@ class Connection(asyncio.Protocol):
 
     def _record(self, op: int, code: int) -> None:
         """Record a request that was answered as soon as it was parsed."""
-        operation = self.context.operations[op]
-        operation.record(self.received_s)
-        if code:
-            count_error(operation, code)
+        self.context.counters.record(op, code, self.received_s)
 
     def _start_request(self, op: int) -> None:
-        self.pending_request = (self.context.operations[op], self.received_s)
+        self.pending_request = (op, self.received_s)
 
     def _finish_request(self, code: int) -> None:
         if self.pending_request is not None:
-            (operation, received_s), self.pending_request = self.pending_request, None
-            operation.record(received_s)
-            if code:
-                count_error(operation, code)
+            (op, received_s), self.pending_request = self.pending_request, None
+            self.context.counters.record(op, code, received_s)
 
     def _record_unanswered(self) -> None:
         """Record the requests of a lost connection. A server without a leader fails requests by disconnecting."""
-        operations = self.context.operations
-        requests = [(operations[write.op], write.received_s) for write in self.replies.in_flight if write.reply is None]
+        counters = self.context.counters
+        counters.end_batch()  # An exception may have ended the connection in the middle of a pass.
+        requests = [(write.op, write.received_s) for write in self.replies.in_flight if write.reply is None]
         if self.pending_request is not None:
             requests.append(self.pending_request)
             self.pending_request = None
-        for operation, received_s in requests:
-            operation.record(received_s)
+        for op, received_s in requests:
             if self.state is ConnectionState.CLOSING:
-                count_error(operation, ErrorCode.CONNECTION_LOSS)
+                counters.record(op, ErrorCode.CONNECTION_LOSS, received_s)
             else:
-                operation.count_abandoned(ErrorCode.CONNECTION_LOSS.name, received_s)
+                counters.record_abandoned(op, received_s)
 
     # --- pausing ---------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.server.child_lists import ChildListCache
-from quorate.services.zookeeper.server.stats import MetricsByOp, ServerStats
+from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 
@@ -41,8 +41,7 @@ class ServerContext(Generic[C]):
         self.input_scheduler = InputScheduler(config.scheduler, config.memory)
         self.watches: WatchManager[C] = WatchManager(config.memory)
         self.keepalives = keepalive_batches.KeepAliveBatcher()
-        self.counters = ServerStats()
-        self.operations = MetricsByOp(config.request_metrics)
+        self.counters = ServerStats(config.request_metrics)
         self.commands: list[bytes] = []
         """The commands that will be submitted at the end of this event loop iteration."""
         self.waiters: list[Waiter] = []
@@ -56,7 +55,7 @@ class ServerContext(Generic[C]):
 
     def has_write_capacity(self, in_flight: int) -> bool:
         """Return whether a connection with `in_flight` writes may add another beyond `min_in_flight`."""
-        outstanding = self.counters.outstanding_commands() + len(self.commands)
+        outstanding = self.counters.outstanding_commands + len(self.commands)
         return in_flight < self.config.limits.max_requests_in_flight and outstanding < MAX_OUTSTANDING_WRITES
 
     def log_throttled(self, kind: str, message: str, *args: object) -> None:

@@ -65,7 +65,7 @@ class WriteBatcher:
             if not accepted:
                 return
             commands, waiters = [command for command, _ in accepted], [waiter for _, waiter in accepted]
-        context.counters.record_submitted(len(commands), context.group.now_ms())
+        context.counters.outstanding_commands += len(commands)
         if not context.group.submit(commands, waiters, None, self._flows, _cost_of if has_multi else None):
             for connection in dict.fromkeys(map(_flow_of, waiters)):
                 if connection is not None and context.group.defer_if_backlogged(connection, connection.end_backlog):
@@ -74,7 +74,7 @@ class WriteBatcher:
     def submit_now(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
         """Submit the server's own commands. The collected ones go first, so that a pending attach saves its session."""
         self.flush()
-        self._context.counters.record_submitted(len(commands), self._context.group.now_ms())
+        self._context.counters.outstanding_commands += len(commands)
         self._context.group.submit(commands, waiters, term)
 
     def discard_writes(self, connections: dict[Connection, None]) -> None:
@@ -101,7 +101,7 @@ class WriteBatcher:
         elif self._accept(command, waiter):
             self._keep_alive_if_unread(_flow_of(waiter))
             return True
-        self._context.counters.record_completed(1, self._context.group.now_ms())
+        self._context.counters.outstanding_commands -= 1
         return False
 
     def _keep_alive_if_unread(self, connection: Connection | None) -> None:
