@@ -119,7 +119,8 @@ class State:
     def put(self, key: bytes, data: bytes = b"", index: int = 0) -> None:
         """Write a row. Unless `index` is given, it gets the index of the current command."""
         self._record_change(key, self.table.get(key))
-        self.table.put(key, index or self.index + 1, data)
+        # Copy the data, because msgspec's encoder returns an object that holds up to 1.5 times its length.
+        self.table.put(key, index or self.index + 1, bytes(memoryview(data)))
 
     def delete(self, key: bytes) -> bool:
         """Delete a row, and return whether it existed."""
