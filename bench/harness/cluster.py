@@ -235,9 +235,14 @@ def children_cpu_seconds() -> float:
 
 def cpu_seconds(process_id: int) -> float:
     """Return the CPU time of a process. Raise `OSError` if it no longer exists."""
+    return sum(user_and_kernel_seconds(process_id))
+
+
+def user_and_kernel_seconds(process_id: int) -> tuple[float, float]:
     # The command name may contain any character, so split after it. utime and stime are then at indexes 11 and 12.
     fields = Path(f"/proc/{process_id}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    ticks_per_s = os.sysconf("SC_CLK_TCK")
+    return int(fields[11]) / ticks_per_s, int(fields[12]) / ticks_per_s
 
 
 def stop_process(process: subprocess.Popen[bytes]) -> None:
@@ -385,6 +390,8 @@ class QuorateNodes:
         is_proxied: bool = False,
     ) -> None:
         self.name = "Quorate"
+        self.interpreter = [sys.executable]
+        """The command that starts Python."""
         self.program = ["-m", "quorate"]
         """The interpreter's arguments that run the `quorate` command."""
         self._get_mode = get_mode
@@ -419,7 +426,7 @@ class QuorateNodes:
 
     def _start(self, index: int) -> subprocess.Popen[bytes]:
         directory = self._node_dirs[index]
-        command = [sys.executable, *self.program, "node", "--config", str(directory / "node.toml")]
+        command = [*self.interpreter, *self.program, "node", "--config", str(directory / "node.toml")]
         command += ["--stop-with-fd", str(self._stop_read_fd)]
         with (directory / "node.log").open("ab") as log:
             return subprocess.Popen(command, stdout=log, stderr=log, pass_fds=(self._stop_read_fd,))
