@@ -25,9 +25,9 @@ soon as it becomes leader.
 A Paxos log may have gaps where only the lost members held an entry. Recovery fills them with no-op entries, as a new
 leader would. This voids the entries that the previous leader wrote after a gap, because their predecessors are lost.
 
-The node keeps every shard, and placement spreads them as members join. A source that lacks a shard is refused, and so
-is a survivor whose shards may not fit together (see `backup.shard_recovery`). The survivor's local logs
-(see `sharding.local_log`) are kept as they are.
+The node keeps every shard, and placement spreads them as members join. A source that lacks a shard is refused, unless
+it is a partial backup, whose omitted shards start empty. A survivor whose shards may not fit together is refused too
+(see `backup.shard_recovery`). The survivor's local logs (see `sharding.local_log`) are kept as they are.
 
 The node also gets a new incarnation, so that it cannot be mistaken for a member of the old cluster, and no former
 member can be mistaken for a member of the new one.
@@ -35,7 +35,7 @@ member can be mistaken for a member of the new one.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -53,7 +53,13 @@ from quorate.consensus.api.membership import (
 from quorate.consensus.api.records import CompactedThrough, Entry, InvalidStateError, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.backup.shard_recovery import describe_missing_shards, find_slot_problem, revision_bumps, shards_of
+from quorate.node.backup.shard_recovery import (
+    describe_missing_shards,
+    find_slot_problem,
+    replace_omitted_shards,
+    revision_bumps,
+    shards_of,
+)
 from quorate.node.config.config import DEFAULT_REVISION_BUMP
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
@@ -68,7 +74,7 @@ from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.node.sharding.local_log import LOCAL_SERVICE, first_group_of, is_local_group, local_group_of
 from quorate.services.api import RestorableStore, Store
-from quorate.services.common.shard_map import FIRST_SHARD
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.membership.commands import Member, Recover, encode
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
@@ -278,8 +284,14 @@ def load_data_dir(disk: Disk) -> RecoverySource:
     return replace(source, stores=stores)
 
 
-def inspect_backup(path: Path) -> RecoverySource:
-    """Verify a backup and load its snapshots. Nothing is written.
+def _create_store(service: str, shard: ShardId) -> RestorableStore:
+    return SERVICES[service].create_store(shard)
+
+
+def inspect_backup(
+    path: Path, create_store: Callable[[str, ShardId], RestorableStore] = _create_store
+) -> RecoverySource:
+    """Verify a backup and load its snapshots. Nothing is written. The simulator passes its own `create_store`.
 
     Raises `RecoveryError`, `CorruptBackupError`, `UnknownFormatError`, `OSError`.
     """
@@ -291,7 +303,8 @@ def inspect_backup(path: Path) -> RecoverySource:
         header = info.header
         _require_cluster_group([backup_group.group for backup_group in info.groups])
         members_header = load_snapshot(f"the snapshot of cluster in {path}", read_chunks(CLUSTER_GROUP), members)
-        if missing := describe_missing_shards(members, [backup_group.group for backup_group in info.groups]):
+        included = [backup_group.group for backup_group in info.groups]
+        if missing := describe_missing_shards(members, [*included, *header.omitted_groups]):
             raise RecoveryError(f"the backup lacks {missing}")
         records, shards = group_records(members, header.protocol), shards_of(members)
         for backup_group in info.groups:
@@ -302,7 +315,7 @@ def inspect_backup(path: Path) -> RecoverySource:
             if group == CLUSTER_GROUP:
                 snapshot_header = members_header
             elif backup_group.service in SERVICES:
-                store = SERVICES[backup_group.service].create_store(shards.get(group, FIRST_SHARD))
+                store = create_store(backup_group.service, shards.get(group, FIRST_SHARD))
                 snapshot_header = load_snapshot(description, read_chunks(group), store)
                 stores[group] = LoadedStore(backup_group.service, store, snapshot_header.time_ms)
             else:
@@ -313,8 +326,10 @@ def inspect_backup(path: Path) -> RecoverySource:
             )
             groups[group] = _summarize_group(group, recovered[group], NO_CONFIGURATION, protocol)
     for group, record in members.directory.groups.items():
-        if group not in groups and record.service in SERVICES:  # The service was enabled while the backup was taken.
-            stores[group] = LoadedStore(record.service, SERVICES[record.service].create_store(), 0)
+        # The shard was omitted, or the service was enabled while the backup was taken.
+        if group not in groups and record.service in SERVICES:
+            stores[group] = LoadedStore(record.service, create_store(record.service, shards.get(group, FIRST_SHARD)), 0)
+    replace_omitted_shards(members, _stores_of(stores), header.omitted_groups)
     local_groups = tuple(group for group in info.local_bytes if not members.directory.is_dropped(group))
     _check_local_records(path, local_groups, records)
     source = RecoverySource(

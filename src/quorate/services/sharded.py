@@ -167,15 +167,18 @@ class Router(Protocol):
         """Return counters for status and metrics by name."""
         ...
 
-    def export_local_state(self, excluded: Collection[NodeId], skipped: set[NodeId]) -> AsyncGenerator[bytes]:
+    def export_local_state(
+        self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[ShardId] = ()
+    ) -> AsyncGenerator[bytes]:
         """Yield, for a backup, records that recreate the local state of all shards when an empty node replays them.
 
         Args:
             excluded: The members that are not asked, because they are down or have no router.
             skipped: Receives the members that are excluded or unreachable.
+            optional_shards: The shards that may lack a reachable replica, because the backup is partial.
 
         Raises:
-            ConnectionError: A shard has no reachable replica.
+            ConnectionError: Another shard has no reachable replica.
         """
         ...
 

@@ -100,6 +100,8 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     protocol: str
     members: bytes
     """The cluster group's encoded member list, which this module does not interpret."""
+    omitted_groups: tuple[int, ...] = ()
+    """The groups of the shards that a partial backup lacks, because they had no leader."""
 
 
 class BackupGroup(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

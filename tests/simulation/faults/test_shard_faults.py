@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
 import msgspec
@@ -12,6 +13,7 @@ from quorate.lab.simulation.invariants.shards import RECOVERIES_KEY, ShardInvari
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run, run_seed
 from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error
 from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.workloads.objects import restores
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
 from quorate.services.objects.store.ownership import SlotState
@@ -91,6 +93,23 @@ def test_transactions_commit_while_slots_move() -> None:
     result = run(plan)
     assert result.violation is None
     assert result.coverage["cross-shard commits"] and result.coverage["slot moves"]
+
+
+@pytest.mark.parametrize("loses_objects", [False, True])
+def test_backups_are_restored_and_checked(loses_objects: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_objects(store: ObjectsStore, revision_bump: int) -> None:
+        for key in store.objects.keys(b"", None, 3):
+            store.objects.delete(key)
+
+    if loses_objects:
+        monkeypatch.setattr(ObjectsStore, "prepare_restore", lose_objects)
+    injections = (Injection("backup", 2.0, 1.0, "", 0.2),)
+    result = run(Plan(seed=1, service="objects", shards=2, operations_per_s=100, duration_s=3, injections=injections))
+    assert result.coverage[restores.RESTORED_KEY]
+    if loses_objects:
+        assert re.search("failed the check of (atomicity|responses)", str(result.violation))
+    else:
+        assert result.violation is None
 
 
 @pytest.mark.integration

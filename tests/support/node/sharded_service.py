@@ -54,7 +54,9 @@ class RecordingRouter(NoFrontend):
 
     def on_topology_change(self) -> None: ...
 
-    async def export_local_state(self, excluded: object, skipped: object) -> AsyncGenerator[bytes]:
+    async def export_local_state(
+        self, excluded: object, skipped: object, optional_shards: object = ()
+    ) -> AsyncGenerator[bytes]:
         for record in self.local_state.snapshot():
             yield record
 

@@ -174,7 +174,12 @@ def _unknown_outcome_error(body: Mapping[str, object], error: ChangeOutcomeUnkno
 
 
 async def fetch_backup(
-    address: Address, credentials: Credentials, check_interval_s: float, on_data: Callable[[bytes], object]
+    address: Address,
+    credentials: Credentials,
+    check_interval_s: float,
+    on_data: Callable[[bytes], object],
+    *,
+    is_partial: bool = False,
 ) -> None:
     """Stream the body of `GET /backup` to `on_data`. The caller must check that the backup file is complete.
 
@@ -192,7 +197,9 @@ async def fetch_backup(
         received_at_s = loop.time()
         on_data(data)
 
-    request = _http_request(address, credentials, "GET", "/backup", on_data=on_chunk)
+    request = _http_request(
+        address, credentials, "GET", "/backup?partial=true" if is_partial else "/backup", on_data=on_chunk
+    )
     download = asyncio.create_task(_translate_errors(request, credentials))
     try:
         while not (await asyncio.wait([download], timeout=check_interval_s))[0]:

@@ -19,6 +19,7 @@ from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.cli.ops.snapshot import (
     create_recovery_options,
     describe_backup,
+    describe_partial,
     describe_resumed_recovery,
     format_next_steps,
     group_names,
@@ -128,6 +129,8 @@ def _recover_from_backup(
             "--from-backup needs --node ID and --peer HOST:PORT, because a backup does not belong to any node"
         )
     info, source = load_backup(backup)
+    if info.header.omitted_groups:
+        raise CliError(f"{describe_partial(info)}. To accept the loss, use `quorate snapshot restore --partial`.")
     click.echo(f"{describe_backup(info)}\n\n{format_warning('made after this backup')}\n")
     if not yes:
         click.confirm(f"Create a new cluster from {backup}?", abort=True)

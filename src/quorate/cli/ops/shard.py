@@ -252,12 +252,15 @@ def list_shards(endpoints: Endpoints, as_json: bool) -> None:
         click.echo(json.dumps(document, indent=2))
         return
     click.echo(f"{_shard_table(listing, load)}\n\n{_node_table(listing)}")
-    notes = [f"leaders are kept in the zone {listing.leader_zone}"] if listing.leader_zone else []
+    fewest = min(len(shard.replicas) - len(shard.adding) + len(shard.removing) for shard in listing.shards)
+    notes = [
+        f"replication factor {listing.replica_count}; every shard tolerates {_count((fewest - 1) // 2, 'failure')}"
+    ]
+    notes += [f"leaders are kept in the zone {listing.leader_zone}"] if listing.leader_zone else []
     if (reshard := listing.reshard) is not None:
         target = _count(reshard.shard_count, "shard")
         notes.append(f"resharding to {target}: {reshard.moved_slots} of {reshard.total_slots} slots have moved")
-    if notes := notes + _obstacles(listing):
-        click.echo("\n" + "\n".join(notes))
+    click.echo("\n" + "\n".join(notes + _obstacles(listing)))
 
 
 def _calls_per_second(first: ShardList, second: ShardList, interval_s: float) -> dict[int, int]:
@@ -302,23 +305,26 @@ def _node_table(listing: ShardList) -> str:
     return render_table(headers, rows, right_aligned=frozenset({"replicas", "leaders"}))
 
 
-@shard.command(
-    epilog="\b\nExamples:\n  quorate shard reshard --shards 32\n  quorate shard reshard --shards 32 --replicas 5"
+@shard.command(epilog="\b\nExamples:\n  quorate shard reshard --shards 32\n  quorate shard reshard --replicas 5")
+@click.option(
+    "--shards", type=click.IntRange(1, MAX_SHARDS), metavar="N", help="Number of shards.  [default: the current number]"
 )
-@click.option("--shards", type=click.IntRange(1, MAX_SHARDS), required=True, metavar="N", help="New number of shards.")
 @click.option(
     "--replicas",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Number of replicas of each shard.  [default: the current number, which is 3 at first]",
+    help="Replication factor: 3 replicas of each shard tolerate one failure, and 5 tolerate two.  "
+    "[default: the current number, which is 3 at first]",
 )
 @wait_options
 @endpoint_option
-def reshard(shards: int, replicas: int | None, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
-    """Change the number of shards while clients keep running.
+def reshard(shards: int | None, replicas: int | None, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
+    """Change the number of shards, or of their replicas, while clients keep running.
 
     The cluster does the work, and continues after a restart. Run the same command again to follow it.
     """
+    if shards is None and replicas is None:
+        raise click.UsageError("pass --shards, --replicas or both")
 
     def describe(listing: ShardList) -> str:
         lines = [f"the cluster has {_count(len(listing.shards), 'shard')}"]
@@ -329,7 +335,7 @@ def reshard(shards: int, replicas: int | None, no_wait: bool, timeout_s: float, 
 
     _run_change(
         endpoints,
-        lambda admin, listing: admin.start_reshard(listing, shards, replicas),
+        lambda admin, listing: admin.start_reshard(listing, shards or listing.final_shard_count(), replicas),
         reshard_progress,
         describe,
         None if no_wait else timeout_s,

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, fetch_backup
+from quorate.cli.common.cluster_status import format_shards
 from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.progress import ProgressDisplay, spinner
@@ -119,15 +120,17 @@ Examples:
   quorate snapshot save backup.quorate
   quorate snapshot save backup.quorate --endpoint 10.0.0.2:4181 --force
   quorate snapshot save s3://backups/before-upgrade.quorate
+  quorate snapshot save rest.quorate --partial    save the healthy shards while others have lost their quorum
 
 FILE is created only after the backup is complete, verified and synced to disk. An interrupted save leaves no file.
 """
 )
 @click.argument("location", metavar="FILE", type=click.Path())
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists, once the new backup is complete.")
+@click.option("--partial", "is_partial", is_flag=True, help="Omit the shards that have no leader, instead of failing.")
 @s3_endpoint_option
 @endpoint_option
-def save(location: str, force: bool, s3_endpoint: str, endpoints: Endpoints) -> None:
+def save(location: str, force: bool, is_partial: bool, s3_endpoint: str, endpoints: Endpoints) -> None:
     """Save a backup of a running cluster to FILE."""
     if is_url(location):
         if location.endswith("/") or location.count("/") < 3:
@@ -136,16 +139,16 @@ def save(location: str, force: bool, s3_endpoint: str, endpoints: Endpoints) -> 
             client = S3Client(s3_endpoint)
             if not force and client.exists(location):
                 raise CliError(f"{location} already exists. Choose another name, or overwrite it with --force.")
-            info = _save_file(path, False, endpoints)
+            info = _save_file(path, False, is_partial, endpoints)
             with spinner(sys.stderr, f"uploading {location} ..."):
                 client.upload(path, location)
     else:
-        info = _save_file(Path(location), force, endpoints)
+        info = _save_file(Path(location), force, is_partial, endpoints)
     click.echo(f"saved {location}: {format_bytes(info.size_bytes)}, all checksums are valid\n\n{describe_backup(info)}")
-    _warn_about_skipped_nodes(info)
+    _warn_about_missing_data(info)
 
 
-def _save_file(file: Path, force: bool, endpoints: Endpoints) -> BackupInfo:
+def _save_file(file: Path, force: bool, is_partial: bool, endpoints: Endpoints) -> BackupInfo:
     from quorate.storage.backup import BackupReceiver, CorruptBackupError
 
     if file.exists() and not force:
@@ -156,7 +159,7 @@ def _save_file(file: Path, force: bool, endpoints: Endpoints) -> BackupInfo:
             target.unlink(missing_ok=True)
         receiver = BackupReceiver(target)
         try:
-            asyncio.run(_download_backup(endpoints, receiver))
+            asyncio.run(_download_backup(endpoints, receiver, is_partial))
             info = receiver.finish()
         finally:
             receiver.abort()
@@ -173,7 +176,9 @@ def _save_file(file: Path, force: bool, endpoints: Endpoints) -> BackupInfo:
     return info
 
 
-def _warn_about_skipped_nodes(info: BackupInfo) -> None:
+def _warn_about_missing_data(info: BackupInfo) -> None:
+    if info.header.omitted_groups:
+        click.echo(f"warning: {describe_partial(info)}. Restoring it needs --partial", err=True)
     for node in info.skipped_nodes:
         click.echo(
             f"warning: node {node} was unreachable or could not serve objects, so the backup lacks any writes to "
@@ -182,7 +187,20 @@ def _warn_about_skipped_nodes(info: BackupInfo) -> None:
         )
 
 
-async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> None:
+def _omitted_shards(info: BackupInfo) -> list[int]:
+    from quorate.node.backup.shard_recovery import shards_of
+
+    return [shard for group, shard in shards_of(_members_of(info)).items() if group in info.header.omitted_groups]
+
+
+def describe_partial(info: BackupInfo) -> str:
+    return (
+        f"the backup is partial: it lacks the objects and tasks of {format_shards(_omitted_shards(info))}, and "
+        "transactions that involved them may be incomplete"
+    )
+
+
+async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver, is_partial: bool) -> None:
     admin, status = await find_node(endpoints)
     size_bytes = 0
     progress = ProgressDisplay(sys.stderr)
@@ -194,7 +212,7 @@ async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> No
         progress.update(lambda: f"{format_bytes(size_bytes)} from node {status.node}")
 
     try:
-        await fetch_backup(admin, endpoints.credentials, NODE_CHECK_INTERVAL_S, on_data)
+        await fetch_backup(admin, endpoints.credentials, NODE_CHECK_INTERVAL_S, on_data, is_partial=is_partial)
     except AccessDeniedError as error:
         raise CliError(f"{admin}: {error}") from error
     except AdminRequestError as error:
@@ -244,7 +262,7 @@ def inspect(location: str, as_json: bool, skip_hash_check: bool, log_dir: Path |
             if as_json
             else f"{location}: all checksums are valid\n\n{describe_backup(info)}"
         )
-        _warn_about_skipped_nodes(info)
+        _warn_about_missing_data(info)
 
 
 def is_zookeeper_dir(file: Path, log_dir: Path | None) -> bool:
@@ -299,6 +317,7 @@ def backup_to_dict(info: BackupInfo) -> dict[str, object]:
             for group in info.groups
         ],
         **({"eventual_bytes": sum(info.local_bytes.values())} if info.local_bytes else {}),
+        **({"omitted_shards": _omitted_shards(info)} if header.omitted_groups else {}),
         **({"skipped_nodes": info.skipped_nodes} if info.skipped_nodes else {}),
     }
 
@@ -391,6 +410,7 @@ node, and then add more with `quorate member add`.
     metavar="NAME",
     help="Name of the new cluster.  [default: the name in the backup, or etcd or zookeeper for an import]",
 )
+@click.option("--partial", "is_partial", is_flag=True, help="Accept a partial backup. Its omitted shards start empty.")
 @skip_hash_check_option
 @log_dir_option
 @click.option(
@@ -407,6 +427,7 @@ def restore(
     node_id: int,
     peer: Address,
     cluster: str | None,
+    is_partial: bool,
     skip_hash_check: bool,
     log_dir: Path | None,
     config: Path | None,
@@ -428,7 +449,9 @@ def restore(
         elif is_etcd_file(file):
             source = ImportedStore("etcd", "etcd snapshot", load_etcd_file(file, skip_hash_check=skip_hash_check))
         else:
-            _, source = load_backup(file)
+            info, source = load_backup(file)
+            if info.header.omitted_groups and not is_partial:
+                raise CliError(f"{describe_partial(info)}. Use another backup, or accept the loss with --partial.")
         if isinstance(source, ImportedStore):
             cluster = cluster or source.service
         options = create_recovery_options(node_id, peer, revision_bump, cluster)

@@ -137,11 +137,12 @@ async def run_cluster(
     settings: Mapping[str, SettingValue] = NO_OVERRIDES,
     restart: bool = True,
     shards: int | None = None,
+    replicas: int | None = None,
     wait_for_reload: Callable[[], Awaitable[None]] | None = None,
 ) -> bool:
     """Start and supervise the nodes until they stop. Return whether all of them stopped cleanly on request.
 
-    If `shards` is given, the cluster is resharded to that number before the startup summary is printed.
+    If `shards` or `replicas` is given, the cluster is resharded accordingly before the startup summary is printed.
 
     Raises:
         ReloadRequested: `wait_for_reload` has returned, and the nodes were stopped for that reason.
@@ -181,7 +182,7 @@ async def run_cluster(
     nodes = "1 node" if metadata.nodes == 1 else f"{metadata.nodes} nodes"
     print_line(f"Starting {nodes} of cluster {metadata.cluster} on {HOST} ...")
     monitor_task = asyncio.create_task(
-        _monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps, shards)
+        _monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps, shards, replicas)
     )
     supervisor_task = asyncio.create_task(supervisor.run())
     helpers = [monitor_task]
@@ -263,6 +264,7 @@ async def _monitor_cluster(
     supervisor: Supervisor,
     format_next_steps: NextStepsFormatter,
     shards: int | None,
+    replicas: int | None = None,
 ) -> None:
     """Wait for the first leaders, print the startup summary, and then report every leader change."""
     loop = asyncio.get_running_loop()
@@ -284,8 +286,8 @@ async def _monitor_cluster(
             await asyncio.sleep(STARTUP_POLL_INTERVAL_S)
 
     view = await wait_until_started()
-    if shards is not None:
-        await _reshard(Endpoints(tuple(config.listen.admin for config in configs), credentials), shards)
+    if shards or replicas:
+        await _reshard(Endpoints(tuple(config.listen.admin for config in configs), credentials), shards, replicas)
         view = await wait_until_started()
     previous_leaders = view.leaders()
     print_line(f"{_describe_leaders(previous_leaders)} after {loop.time() - started_s:.1f} s.\n")
@@ -313,14 +315,15 @@ def _warn_of_slow_start(cluster_dir: Path, metadata: ClusterMetadata, view: Clus
         print_line("Nodes that lost their data are waiting for the others to admit them. Use --fresh to start over.")
 
 
-async def _reshard(endpoints: Endpoints, shard_count: int) -> None:
+async def _reshard(endpoints: Endpoints, shards: int | None, replicas: int | None) -> None:
     """Reshard a cluster that has just started. It rejects the request until all nodes have connected, so retry."""
     admin, loop = ShardAdmin(endpoints), asyncio.get_running_loop()
     warn_at_s = loop.time() + STRAGGLER_TIMEOUT_S
     while True:
         try:
             listing = await admin.connect()
-            await admin.start_reshard(listing, shard_count)
+            shard_count = shards or listing.final_shard_count()
+            await admin.start_reshard(listing, shard_count, replicas)
             if listing.final_shard_count() != shard_count:
                 print_line(f"Resharding from {len(listing.shards)} to {shard_count} shards ...")
             await admin.wait(reshard_progress, math.inf)

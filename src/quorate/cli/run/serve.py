@@ -100,8 +100,13 @@ See docs/guides/objects.md for how to write FILE.
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
     metavar="N",
-    help="Number of shards, each with three replicas. Existing data is resharded online.  [default: 1, or that of the "
-    "existing cluster]",
+    help="Number of shards. Existing data is resharded online.  [default: 1, or that of the existing cluster]",
+)
+@click.option(
+    "--replicas",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of replicas of each shard. 5 tolerate two failures.  [default: 3, or that of the existing cluster]",
 )
 @port_option("--port", default=registry.SERVICES["objects"].port, help="HTTP port of node 0. Node I uses PORT + I.")
 @peer_and_admin_port_options("--port")
@@ -132,6 +137,7 @@ def serve(
     config: Path | None,
     nodes: int | None,
     shards: int | None,
+    replicas: int | None,
     port: int,
     peer_port: int | None,
     admin_port: int | None,
@@ -182,7 +188,16 @@ def serve(
             _check_schema_compatibility(file, data, schema, advice)
             next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
             return asyncio.run(
-                run_cluster(data, metadata, ports, next_steps, settings=settings, shards=shards, wait_for_reload=wait)
+                run_cluster(
+                    data,
+                    metadata,
+                    ports,
+                    next_steps,
+                    settings=settings,
+                    shards=shards,
+                    replicas=replicas,
+                    wait_for_reload=wait,
+                )
             )
 
         try:
@@ -227,10 +242,11 @@ def _run_reloaded(run: Callable[[], bool], watcher: CodeWatcher) -> bool:
 
 def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
     """Reject the options that --config would ignore, so that the user does not assume that they took effect."""
-    if context.params["shards"] is not None:
-        raise click.UsageError(
-            "--shards only applies to a local cluster. Start the nodes, then run `quorate shard reshard`."
-        )
+    for name in ("shards", "replicas"):
+        if context.params[name] is not None:
+            raise click.UsageError(
+                f"--{name} only applies to a local cluster. Start the nodes, then run `quorate shard reshard`."
+            )
     for name in ("nodes", "port", "peer_port", "admin_port", "data", "fresh", "reload", "cors_origin"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = f"--{name.replace('_', '-')}"

@@ -399,7 +399,7 @@ class QuorumSummary(msgspec.Struct, frozen=True):
     quorum: int
     """The number of voters that must agree."""
     tolerated: int
-    """The number of voter failures that the cluster tolerates, starting with all voters reachable."""
+    """The number of failures that the voters and every shard tolerate, starting with all voters reachable."""
     unreachable: list[int]
     """The voters that are currently unreachable."""
     spare: int

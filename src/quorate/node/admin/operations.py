@@ -3,7 +3,8 @@
     POST /members    {"change": "add" | "promote" | "remove" | "replace", "node": 3, "address": "host:port",
                       "new_node": 4, "dry_run": false, "force": false, "expected": 0}
     POST /transfer   {"service": "zookeeper" | "etcd" | "cluster" | null, "node": 2 | null, "dry_run": false}
-    GET  /backup     stream a backup of all groups (see `storage.backup` and `node.backup`)
+    GET  /backup     stream a backup of all groups (see `storage.backup` and `node.backup`). With `?partial=true`, it
+                     omits the shards that have no leader
     POST /snapshot   start a snapshot of every group
     POST /outbound/enable   let a restored cluster send the requests of its objects and Consul checks
     POST /reset-max-stall   reset the longest recorded event loop stall
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, closing
 from functools import partial
 from http import HTTPStatus
@@ -41,6 +42,7 @@ from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss, collect_eventual_reports
 from quorate.node.backup.coordinator import Cut
 from quorate.node.backup.local_state import LocalStateExport
+from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
@@ -333,16 +335,20 @@ class AdminOperations:
 
     async def backup(self, body: Body) -> Response | StreamingResponse:
         """Handle `GET /backup`: stream a backup that contains every write acknowledged before the request."""
+        partial_text = (body or {}).get("partial", "false")
+        if partial_text not in ("true", "false"):
+            raise BadRequestError("the parameter partial must be true or false")
+        is_partial = partial_text == "true"
         if not self._node.groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
             if not self._lacks_space():
                 try:
-                    return await self._prepare_backup(uses_local_disk=True)
+                    return await self._prepare_backup(uses_local_disk=True, is_partial=is_partial)
                 except SnapshotError:
                     if not self._lacks_space():
                         raise
-            return await self._prepare_backup(uses_local_disk=False)
+            return await self._prepare_backup(uses_local_disk=False, is_partial=is_partial)
         except SnapshotError as error:
             return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
 
@@ -352,7 +358,7 @@ class AdminOperations:
     def _lacks_space(self) -> bool:
         return self._node.snapshotter.lacks_space(self._unsharded_groups())
 
-    async def _prepare_backup(self, *, uses_local_disk: bool) -> StreamingResponse:
+    async def _prepare_backup(self, *, uses_local_disk: bool, is_partial: bool) -> StreamingResponse:
         """Take the snapshots, and return a response that streams them. Raises `SnapshotError`."""
         if uses_local_disk and not self._needs_cut():
             snapshots = await self._snapshot_local_groups(None)
@@ -362,17 +368,17 @@ class AdminOperations:
                 export = await self._prepare_export()
                 return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None, export))
         from_leaders = [] if uses_local_disk else [group.group_id for group in self._unsharded_groups()]
-        cut = await self._node.backup_coordinator.take_cut(from_leaders)
+        cut = await self._node.backup_coordinator.take_cut(from_leaders, is_partial=is_partial)
         try:
             snapshots = await self._snapshot_local_groups(cut)
-            export = await self._prepare_export()
+            export = await self._prepare_export([shards_of(cut.members)[group] for group in cut.omitted_groups])
         except BaseException:
             cut.close()
             raise
         frames = self._stream_backup(snapshots, cut, export)
         return StreamingResponse("application/octet-stream", frames, on_close=cut.close)
 
-    async def _prepare_export(self) -> LocalStateExport | None:
+    async def _prepare_export(self, omitted_shards: Sequence[int] = ()) -> LocalStateExport | None:
         """Return None if the cluster has no eventually consistent objects. Raises `SnapshotError`.
 
         The cluster group must have caught up, because a stale membership could hide the members that have such objects.
@@ -395,7 +401,7 @@ class AdminOperations:
             for member, report in reports.items()
             if member not in connected or (report is not None and not report.has_router)
         ]
-        return LocalStateExport(node.routers()[0], joined, excluded)
+        return LocalStateExport(node.routers()[0], joined, excluded, omitted_shards)
 
     def _needs_cut(self) -> bool:
         """Return whether the cluster has shards, or other groups that do not run on all members."""
@@ -406,7 +412,7 @@ class AdminOperations:
         node = self._node
         groups = node.groups()
         if cut is not None:
-            wanted = cut.members.directory.groups.keys() - cut.leaders.keys()
+            wanted = cut.members.directory.groups.keys() - {*cut.leaders, *cut.omitted_groups}
             groups = [group for group in groups if group.group_id in wanted]
         for group in groups:
             await _catch_up(group)
@@ -446,7 +452,10 @@ class AdminOperations:
         local = node.local_identity()
         encoder = BackupEncoder(local.format)
         members = (node.members if cut is None else cut.members).serialize()
-        header = BackupHeader(node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members)
+        omitted = () if cut is None else tuple(sorted(cut.omitted_groups))
+        header = BackupHeader(
+            node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members, omitted
+        )
         yield encoder.begin(header)
         try:
             for info in snapshots:

@@ -19,6 +19,8 @@ The freeze lasts for one round trip to the slowest leader, and waits for no disk
 The cluster group is part of the cut, so the slot map fits the shards. The coordinator chooses the groups from an
 earlier directory, and therefore checks afterwards that the directory in the cut lists no others.
 
+A *partial* cut omits the shards that have no leader. The other shards still fit together as described above.
+
 A cluster without shards needs no cut, unless the coordinator has no space for its own snapshots. The cut then covers
 all groups, and a leader that lacks space too streams its snapshot from memory.
 """
@@ -61,6 +63,10 @@ class _NoResponseError(SnapshotError):
     """A request or its response was lost."""
 
 
+class _NoLeaderError(SnapshotError):
+    """No replica of a group made a reservation in time."""
+
+
 class BackupCoordinator:
     """Takes consistent cuts for the backups that this node serves, and matches responses to their requests."""
 
@@ -73,17 +79,18 @@ class BackupCoordinator:
         self._random = random
         self._waiting: dict[tuple[NodeId, BackupRequest], asyncio.Future[BackupResponse]] = {}
 
-    async def take_cut(self, unsharded_groups: Collection[int] = ()) -> Cut:
+    async def take_cut(self, unsharded_groups: Collection[int] = (), *, is_partial: bool = False) -> Cut:
         """Return a cut that holds every write acknowledged before this call. The caller must close it.
 
         Args:
             unsharded_groups: The groups to include besides the cluster group and those with an explicit replica set.
+            is_partial: Whether to omit the shards that have no leader, instead of failing.
 
         Raises:
             SnapshotError: Every attempt failed. The message names the group that failed the last one.
         """
         for attempt in range(1, MAX_ATTEMPTS + 1):
-            cut = Cut(self, self._random.randrange(0, 1 << 63))
+            cut = Cut(self, self._random.randrange(0, 1 << 63), is_partial)
             try:
                 await cut.take(unsharded_groups)
             except SnapshotError as error:
@@ -118,11 +125,14 @@ class BackupCoordinator:
 class Cut:
     """One attempt at a consistent cut, and the snapshots that the leaders keep for it until `close`."""
 
-    def __init__(self, coordinator: BackupCoordinator, cut_id: int) -> None:
+    def __init__(self, coordinator: BackupCoordinator, cut_id: int, is_partial: bool) -> None:
         self.members = coordinator.members
         """The state of the cluster group. After `take`, it is the state in the cut."""
         self.leaders: dict[int, NodeId] = {}
         """The node that holds the snapshot of each group in the cut."""
+        self.omitted_groups: list[int] = []
+        """The groups of the shards that a partial cut lacks."""
+        self._is_partial = is_partial
         self._coordinator = coordinator
         self._id = cut_id
         self._contacted: dict[tuple[NodeId, int], None] = {}
@@ -139,13 +149,13 @@ class Cut:
         # Concurrent backups take turns at the cluster group. Otherwise each could reserve half of the shards.
         await self._reserve(CLUSTER_GROUP)
         others = dict.fromkeys([*self.members.directory.replica_sets(), *unsharded_groups])
-        await _run_all(self._reserve(group) for group in others if group != CLUSTER_GROUP)
+        await _run_all(self._reserve_or_omit(group) for group in others if group != CLUSTER_GROUP)
         groups = [CLUSTER_GROUP, *sorted(self.leaders.keys() - {CLUSTER_GROUP})]
         await _run_all(self._request(group, BackupStep.FREEZE) for group in groups)
         responses = await _run_all(self._request(group, BackupStep.RESUME, STEP_TIMEOUT_S) for group in groups)
         self.members = ClusterStore.deserialize(responses[0].data)
         expected = {CLUSTER_GROUP, *self.members.directory.replica_sets(), *unsharded_groups}
-        if changed := expected.symmetric_difference(groups):
+        if changed := expected.symmetric_difference([*groups, *self.omitted_groups]):
             raise SnapshotError(f"{self._name(min(changed))} was created or dropped during the backup")
         with suppress(TimeoutError):
             async with asyncio.timeout(EARLY_FAILURE_WAIT_S):
@@ -168,6 +178,16 @@ class Cut:
         for node, group in contacted:
             self._coordinator.send(node, BackupRequest(self._id, group, BackupStep.RELEASE))
 
+    async def _reserve_or_omit(self, group: int) -> None:
+        try:
+            await self._reserve(group)
+        except _NoLeaderError as error:
+            if group not in shards_of(self.members):
+                raise
+            if not self._is_partial:
+                raise SnapshotError(f"{error}. `quorate snapshot save --partial` saves the other shards") from None
+            self.omitted_groups.append(group)
+
     async def _reserve(self, group: int) -> None:
         """Ask the group's replicas in turn, until its leader has made a reservation."""
         deadline_s = self._loop.time() + STEP_TIMEOUT_S
@@ -186,7 +206,7 @@ class Cut:
                 self.leaders[group] = node
                 return
             if self._loop.time() >= deadline_s:
-                raise SnapshotError(problem)
+                raise _NoLeaderError(problem)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _describe(self, group: int) -> BackupGroup:

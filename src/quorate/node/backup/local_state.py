@@ -25,12 +25,15 @@ class LocalStateExport:
     """The members that have ever run, and so may hold writes."""
     excluded: Collection[NodeId]
     """The members that are not asked, because they are down or have no router."""
+    omitted_shards: Collection[int]
+    """The shards that a partial backup lacks. Their eventually consistent objects are included if a replica is up."""
 
     async def stream(self, encoder: BackupEncoder) -> AsyncGenerator[bytes]:
         """Yield the frames. Raises `SnapshotError` instead of omitting a shard."""
         skipped: set[NodeId] = set()
         try:
-            async with aclosing(self.hosted.router.export_local_state(self.excluded, skipped)) as records:
+            records = self.hosted.router.export_local_state(self.excluded, skipped, self.omitted_shards)
+            async with aclosing(records):
                 async for record in records:
                     for frame in encoder.local_record(self.hosted.group_id, record):
                         yield frame

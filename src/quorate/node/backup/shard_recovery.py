@@ -11,9 +11,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol, runtime_checkable
 
+from msgspec.structs import replace
+
 from quorate.node.sharding.topology import shards_by_group
 from quorate.services.api import RestorableStore
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
 from quorate.services.membership.store import ClusterStore
 
 
@@ -33,6 +35,10 @@ class _ShardStore(Protocol):
 
     @property
     def ownership(self) -> _Ownership: ...
+
+    def take_over(self, shard_map: ShardMap) -> None: ...
+
+    def skip_move(self, move: SlotMove) -> None: ...
 
 
 def shards_of(members: ClusterStore) -> dict[int, ShardId]:
@@ -64,6 +70,30 @@ def find_slot_problem(members: ClusterStore, stores: Mapping[int, RestorableStor
             if owned != expected or store.ownership.version > shard_map.version:
                 return f"the slots of shard {shard} differ from the slot map: this node missed part of a reshard"
     return None
+
+
+def replace_omitted_shards(
+    members: ClusterStore, stores: Mapping[int, RestorableStore], omitted: Collection[int]
+) -> None:
+    """Give the empty stores of the groups that a partial backup omits their slots, so that each slot has one owner.
+
+    The map may not have recorded the latest move yet. A source that is in the backup still has that move's rows, and
+    sends them again. If only the target is in the backup and has adopted the slots, the empty source gives them up.
+    """
+    shard_map = members.shard_map or ShardMap({})
+    by_shard: dict[ShardId, _ShardStore] = {}
+    for shard, group in shard_map.groups.items():
+        store: object = stores.get(group)
+        if isinstance(store, _ShardStore):
+            by_shard[shard] = store
+            if group in omitted:
+                store.take_over(shard_map)
+    move = shard_map.next_move()
+    if move is not None and shard_map.groups[move.source] in omitted:
+        adopter = by_shard[move.target].ownership
+        if adopter.version == move.version:
+            adopted_end = next(end for start, end, _ in adopter.ranges() if start <= move.start < end)
+            by_shard[move.source].skip_move(replace(move, end=min(adopted_end, move.end)))
 
 
 def revision_bumps(stores: Mapping[int, RestorableStore], revision_bump: int) -> dict[int, int]:

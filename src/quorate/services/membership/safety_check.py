@@ -68,7 +68,9 @@ def assess_change(
         missing_replicas: For each service, the members that do not know it and therefore hold no replica.
     """
     before = _summarize_quorum(state.voters, _learners(state), reachable)
+    shard_voters = _shard_voters(state)
     if isinstance(change, Transfer):
+        before = _limit_tolerance(before, [len(nodes) for nodes in shard_voters])
         problem = _missing_quorum_problem(before) or _transfer_problem(state, change.target, reachable, lag)
         lines = [
             f"node {change.target} would become the leader; the membership would not change",
@@ -96,7 +98,16 @@ def assess_change(
         danger = danger or _replica_set_danger(state, new_state, change, reachable)
         if danger is None and isinstance(change, Promote):
             danger = _promotion_danger(change.node, reachable, lag)
-        lines += [_format_summary("before", before), _format_summary("after", after), *_notes(before, after)]
+    future_replicas = min(state.sharding.replica_count, len(voters))
+    before = _limit_tolerance(before, [len(nodes) for nodes in shard_voters])
+    after = _limit_tolerance(after, [future_replicas for _ in shard_voters])
+    if problem is None:
+        shard_spares = [_summarize_quorum(nodes, [], reachable).spare for nodes in shard_voters]
+        lines += [
+            _format_summary("before", before),
+            _format_summary("after", after),
+            *_notes(before, after, shard_spares),
+        ]
     return _build_assessment(before, after, problem, danger, lines)
 
 
@@ -132,6 +143,22 @@ def _summarize_quorum(voters: Sequence[int], learners: Sequence[int], reachable:
     return QuorumSummary(
         list(voters), list(learners), quorum, fault_tolerance, unreachable, fault_tolerance - len(unreachable)
     )
+
+
+def _shard_voters(state: ClusterStore) -> list[list[int]]:
+    """Return the voters of each shard. An unsharded cluster has none."""
+    groups = () if state.shard_map is None else state.shard_map.groups.values()
+    return [[*state.group_configuration(group).voters] for group in groups]
+
+
+def _limit_tolerance(summary: QuorumSummary, replica_counts: Sequence[int]) -> QuorumSummary:
+    """Lower the fault tolerance to that of the weakest shard, given the number of replicas of each."""
+    tolerated = min([summary.tolerated, *(max(count - 1, 0) // 2 for count in replica_counts)])
+    return msgspec.structs.replace(summary, tolerated=tolerated)
+
+
+def _is_limited_by_shards(summary: QuorumSummary) -> bool:
+    return summary.tolerated < len(summary.voters) - summary.quorum
 
 
 def _learners(state: ClusterStore) -> list[int]:
@@ -197,7 +224,7 @@ def _quorum_danger(before: QuorumSummary, after: QuorumSummary, reachable: Colle
         return (
             f"no further failure would be tolerated: the voters would be {_format_ids(after.voters)}, and all "
             f"reachable ones ({_format_ids(reachable_voters)}) would be needed. If one of them stopped, writes and "
-            f"membership changes would fail until it came back (currently {before.spare} may fail)"
+            f"membership changes would fail until it came back (the voters can now spare {before.spare})"
         )
     return None
 
@@ -266,14 +293,21 @@ def _describe_change(state: ClusterStore, new_state: ClusterStore, change: Add |
     return lines
 
 
-def _notes(before: QuorumSummary, after: QuorumSummary) -> list[str]:
+def _notes(before: QuorumSummary, after: QuorumSummary, shard_spares: Sequence[int]) -> list[str]:
     notes = []
-    if len(after.voters) > len(before.voters) and after.tolerated == before.tolerated:
+    if _is_limited_by_shards(after):
+        replica_count = 2 * (len(after.voters) - after.quorum) + 1
+        notes.append(
+            "note: the number of replicas of each shard limits the fault tolerance; raise it with "
+            f"`quorate shard reshard --replicas {replica_count}`"
+        )
+    elif len(after.voters) > len(before.voters) and after.tolerated == before.tolerated:
         notes.append(
             f"note: {len(after.voters)} voters tolerate no more failures than {len(before.voters)}; add one more"
         )
     if after.unreachable and after.spare >= 0:
-        notes.append(f"note: {_format_nodes(after.unreachable)} cannot be reached now; {_format_margin(after.spare)}")
+        margin = _format_margin(max(min([after.spare, *shard_spares]), 0))
+        notes.append(f"note: {_format_nodes(after.unreachable)} cannot be reached now; {margin}")
     return notes
 
 

@@ -204,7 +204,7 @@ class ShardingCommands:
             raise InvalidChangeError(
                 f"too few nodes would remain without node {node}: each shard has {needed} replicas, but only "
                 f"{len(remaining)} other voters can hold one. Add a node first, use `quorate member replace`, or "
-                "lower the number with `quorate shard reshard --shards N --replicas M`"
+                "lower the number with `quorate shard reshard --replicas N`"
             )
         self._update(draining=_with(state.draining, node), balanced=_without(state.balanced, node))
 

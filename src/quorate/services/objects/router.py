@@ -386,8 +386,10 @@ class ObjectsRouter:
     def _used_bytes(self) -> int:
         return sum([shard.quota.used_bytes() for shard in self.shards.values()]) + self.local_state.used_bytes
 
-    def export_local_state(self, excluded: Collection[NodeId], skipped: set[NodeId]) -> AsyncGenerator[bytes]:
-        return self.eventual.anti_entropy.export(excluded, skipped)
+    def export_local_state(
+        self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[ShardId] = ()
+    ) -> AsyncGenerator[bytes]:
+        return self.eventual.anti_entropy.export(excluded, skipped, optional_shards)
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`.

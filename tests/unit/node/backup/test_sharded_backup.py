@@ -12,11 +12,12 @@ from random import Random
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
-from quorate.cli.ops.snapshot import describe_backup
+from quorate.cli.ops.snapshot import backup_to_dict, describe_backup, snapshot
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
-from quorate.node.backup.shard_recovery import find_slot_problem
+from quorate.node.backup.shard_recovery import find_slot_problem, replace_omitted_shards
 from quorate.node.disaster_recovery import (
     RecoveryError,
     RecoveryOptions,
@@ -28,9 +29,12 @@ from quorate.node.disaster_recovery import (
 from quorate.node.main import read_stored_objects
 from quorate.node.replication.messages import BackupRequest, BackupStep
 from quorate.objects.protocol.messages import ObjectName
-from quorate.objects.protocol.slots import key_slot
-from quorate.services.common.shard_map import ShardMap
+from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
+from quorate.services.common.shard_map import ShardMap, SlotMove, SlotRange
 from quorate.services.membership.commands import Add
+from quorate.services.membership.safety_check import assess_change
+from quorate.services.membership.sharding import ShardingState
+from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.storage.backup import inspect
@@ -92,11 +96,11 @@ class ShardedCluster(Cluster):
     def delay_resume(self, shard: int, delay_s: float) -> None:
         self.intercept_resume(shard, lambda send: asyncio.get_running_loop().call_later(delay_s, send))
 
-    def save(self, path: Path, node: int = 0) -> str | None:
+    def save(self, path: Path, node: int = 0, *, is_partial: bool = False) -> str | None:
         """Save a backup, and return the problem if that fails."""
 
         async def download() -> bytes | str:
-            response = await self.nodes.nodes[node].operations.backup(None)
+            response = await self.nodes.nodes[node].operations.backup({"partial": "true"} if is_partial else None)
             if not isinstance(response, StreamingResponse):
                 return str(json.loads(response.body)["problem"])
             try:
@@ -267,6 +271,40 @@ def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_tota
     cluster.wait_until(lambda: not any(shard.store.prepared for shard in cluster.frontend(0).shards.values()))
 
 
+def test_partial_backup_omits_the_shards_without_a_quorum_and_restores_them_empty(tmp_path: Path) -> None:
+    cluster, path = ShardedCluster(), tmp_path / "backup"
+    for count, cell in enumerate(cluster.cells, 1):
+        cluster.add(0, cell, count)
+    lost = {*[node for node in cluster.holders(1) if node][:2]}
+    omitted = [shard for shard in SHARDS if len(lost.intersection(cluster.holders(shard))) == 2]
+    assert len(omitted) < len(SHARDS)
+    for node in lost:
+        cluster.nodes.kill(node)
+    assert "--partial" in str(cluster.save(path))
+    assert cluster.save(path, is_partial=True) is None
+    assert backup_to_dict(inspect(path))["omitted_shards"] == omitted
+
+    data = tmp_path / "data"
+    restore = ["restore", str(path), "--data", str(data), "--node", "0", "--peer", "127.0.0.1:3181"]
+    assert "the backup is partial" in CliRunner().invoke(snapshot, restore).output and not data.exists()
+    assert CliRunner().invoke(snapshot, [*restore, "--partial"]).exit_code == 0
+    cluster.kill_all()
+    cluster.nodes.wipe(0)
+    asyncio.run(restore_backup(cluster.nodes.disks[0], path, inspect_backup(path), OPTIONS))
+    assert cluster.start_alone() == [0 if shard in omitted else shard + 1 for shard in SHARDS]
+
+
+@pytest.mark.parametrize("adopted_count", [0, 10])
+def test_omitted_source_of_a_slot_move_owns_only_the_slots_that_were_not_adopted(adopted_count: int) -> None:
+    members, source, target = ClusterStore(), ObjectsStore(0), ObjectsStore(1)
+    shard_map = ShardMap({0: 5, 1: 6}, 1, target=(SlotRange(0, 100, 1), SlotRange(100, SLOT_COUNT, 0)))
+    members.sharding = ShardingState(shard_map=shard_map)
+    if adopted_count:
+        target.ownership.adopt(SlotMove(2, 0, 1, 0, adopted_count))
+    replace_omitted_shards(members, {5: source, 6: target}, [5])
+    assert [(start, end) for start, end, _ in source.ownership.ranges()] == [(adopted_count, SLOT_COUNT)]
+
+
 def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
     cluster = ShardedCluster()
     outsider = next(node for node in range(5) if node not in cluster.holders(1))
@@ -297,3 +335,14 @@ def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() 
         asyncio.run(recover(disk, inspect_data_dir(disk), OPTIONS, "test"))
     asyncio.run(recover(disk, inspect_data_dir(disk), replace(OPTIONS, accepts_partial_transactions=True), "test"))
     assert cluster.start_alone() == [1, 2, 3]
+
+
+def test_plan_of_a_membership_change_reports_the_fault_tolerance_of_the_shards() -> None:
+    cluster = ShardedCluster()
+
+    def plan() -> str:
+        return "\n".join(assess_change(cluster.nodes.nodes[0].members, Add(0, 5, "new:3181"), range(5), {}).lines)
+
+    assert plan().count("quorum 3 of 5; tolerates 1 failure") == 2 and "reshard --replicas 5" in plan()
+    cluster.run(0, cluster.nodes.nodes[0].shard_operations.reshard(len(SHARDS), 5))
+    cluster.wait_until(lambda: plan().count("tolerates 2 failures") == 2)

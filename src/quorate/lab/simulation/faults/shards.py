@@ -1,4 +1,4 @@
-"""Faults that reshard, move replicas, drain nodes, and interrupt two-phase commit and slot moves at their steps.
+"""Faults that reshard, move replicas, drain nodes, save backups, and interrupt two-phase commit and slot moves.
 
 They occur only in runs with several shards, where each lasts through many bursts of the other faults.
 """
@@ -62,6 +62,17 @@ class Reshard(_RepeatedRequest):
         count = random.randint(1, world.cluster.settings.shards + MAX_EXTRA_SHARDS)
         on_success = partial(world.record_fault, injection, f"to {count} shards")
         world.shards.request(lambda operations: operations.reshard(count), on_success)
+
+
+class Backup(_RepeatedRequest):
+    """A simulator fault that saves backups. The objects workload restores some of them after the run."""
+
+    name = "backup"
+    description = "backups are saved, and some are later restored as new clusters and checked (needs --shards)"
+    intervals_s = (2.0, 5.0, 10.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        world.shards.save_backup(partial(world.record_fault, injection, "saved"))
 
 
 class MoveReplica(_RepeatedRequest):
@@ -235,4 +246,4 @@ def _interrupt(world: World, victim: int, partner: int | None, random: Random) -
     return action, world.fault_state.cut([link for other in others for link in ((host, other), (other, host))])
 
 
-SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep())
+SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep(), Backup())

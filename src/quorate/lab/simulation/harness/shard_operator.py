@@ -1,4 +1,4 @@
-"""A simulated administrator who reshards the objects service, moves replicas and drains nodes.
+"""A simulated administrator who reshards the objects service, moves replicas, drains nodes and saves backups.
 
 Requests go through the production `ShardOperations` of a random node, as those of `quorate shard` do. The nodes then
 carry them out on their own, even after the faults have ended.
@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.lab.simulation.harness.group_operator import GroupOperator
@@ -18,12 +19,21 @@ from quorate.lab.simulation.harness.operator import SimulatedOperator
 from quorate.lab.simulation.invariants.shards import ShardInvariants, find_leftover
 from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.lab.simulation.runtime.violation import Violation, format_error
+from quorate.net.http1.messages import StreamingResponse
+from quorate.node.replication.snapshotter import SnapshotError
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.api import ClusterChangeError
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.objects.store.store import ObjectsStore
 
 RETRY_INTERVAL_S: Final = 0.3
+
+
+class SavedBackup(NamedTuple):
+    """A backup that a node has streamed during a simulated run."""
+
+    started_s: float
+    data: bytes
 
 
 class ShardOperator:
@@ -38,6 +48,7 @@ class ShardOperator:
         on_violation: Callable[[Violation], None],
     ) -> None:
         self.invariants: Final = ShardInvariants(coverage, on_violation)
+        self.backups: Final[list[SavedBackup]] = []
         self._cluster = cluster
         self._operator = operator
         self._groups = groups
@@ -103,6 +114,26 @@ class ShardOperator:
                 on_success()
 
         self._cluster.simulation.start(self._cluster.machine(node), run(), "shard").add_done_callback(self._on_done)
+
+    def save_backup(self, on_success: Callable[[], None]) -> None:
+        """Request a backup from a random node, as `quorate snapshot save` does. It may fail."""
+        running = [*self._operator.serving_nodes().items()]
+        if not running:
+            return
+        node, instance = self._random.choice(running)
+        machine = self._cluster.machine(node)
+
+        async def download() -> None:
+            started_s, response = machine.true_s(), await instance.operations.backup(None)
+            if isinstance(response, StreamingResponse):
+                try:
+                    with suppress(SnapshotError):
+                        self.backups.append(SavedBackup(started_s, b"".join([part async for part in response.chunks])))
+                        on_success()
+                finally:
+                    response.on_close()
+
+        self._cluster.simulation.start(machine, download(), "backup").add_done_callback(self._on_done)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -196,14 +196,16 @@ class AntiEntropy:
                 return pull.node
         return None
 
-    async def export(self, excluded: Collection[NodeId], skipped: set[NodeId]) -> AsyncGenerator[bytes]:
+    async def export(
+        self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[int]
+    ) -> AsyncGenerator[bytes]:
         """Merge the states of all reachable members for a backup. See `Router.export_local_state`."""
         start = failure_count = 0
         while start < SLOT_COUNT:
             # A reshard can change the ranges at any time, which fails the attempt that is running.
             end = min(start + EXPORT_SLOTS, self._placement.range_of(start).end)
             try:
-                table = await self._collect(start, end, excluded, skipped)
+                table = await self._collect(start, end, excluded, skipped, optional_shards)
             except ConnectionError:
                 failure_count += 1
                 if failure_count == EXPORT_ATTEMPTS:
@@ -216,7 +218,9 @@ class AntiEntropy:
                     await self._scheduler.turn(Priority.BACKGROUND)
             start, failure_count = end, 0
 
-    async def _collect(self, start: int, end: int, excluded: Collection[NodeId], skipped: set[NodeId]) -> ObjectTable:
+    async def _collect(
+        self, start: int, end: int, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[int]
+    ) -> ObjectTable:
         """Return a new table with the slots. Former replicas come first, so that a handoff cannot hide any data."""
         table, slots, node_id = ObjectTable(), self._placement.range_of(start), self._host.node_id
         replicas = [node_id] * slots.is_local + [*slots.peers]
@@ -234,7 +238,7 @@ class AntiEntropy:
                 if self._host.is_connected(node):
                     raise
                 skipped.add(node)
-        if not has_replica:
+        if not has_replica and slots.shard not in optional_shards:
             raise ConnectionError(f"no replica of shard {slots.shard} is reachable")
         current = self._placement.range_of(start)
         if current.end < end or (current.is_local, current.peers) != (slots.is_local, slots.peers):

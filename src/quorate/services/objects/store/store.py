@@ -29,7 +29,7 @@ import msgspec
 
 from quorate.common.runtime import format_version
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
@@ -610,6 +610,15 @@ class ObjectsStore:
                 row = self.objects.get(key)
                 assert row is not None
                 self.objects.put(key, self.revision, row[1])
+
+    def take_over(self, shard_map: ShardMap) -> None:
+        """Make this empty store the owner of its shard's slots, in place of one that a partial backup lacks."""
+        ranges = [(slots.start, slots.end, SlotState.OWNED) for slots in shard_map.ranges if slots.shard == self.shard]
+        self.ownership = Ownership(ranges, shard_map.version)
+
+    def skip_move(self, move: SlotMove) -> None:
+        """Release the slots of a move after `take_over`, because the move's target has adopted them already."""
+        self.ownership.release(move)
 
     def checksum_parts(self) -> Iterator[bytes]:
         for table_index, table in enumerate(self._tables()):

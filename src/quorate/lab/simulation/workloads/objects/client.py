@@ -28,6 +28,7 @@ from quorate.services.api import ConsistencyLevel
 
 CALL_TIMEOUT_S: Final = 3.0
 """Longer than the frontend's deadline, so that the client normally receives the frontend's own timeout error."""
+HISTORY_KEY: Final = "history"
 MAX_ATTEMPTS: Final = 6
 NOT_APPLIED_CODES: Final = frozenset({"conflict", "unavailable"})
 """The problem codes that guarantee that this attempt changed nothing."""
@@ -339,7 +340,7 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
     deadline_s = 2 * world.now_s() + TASK_TIMEOUT_S
     async with StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as client:
         while True:
-            logs = {key: await _read_log(client, key) for key in cells}
+            logs = {key: await read_log(client, key) for key in cells}
             journals = {key: await _read_object(client, JOURNAL, key) for key in history.journals.keys}
             timers = [running_timer(_decode_log(read_reply)) for read_reply in journals.values()]
             pending = [*history.pending_follow_ups(logs), *[f"the timer of {request}" for request in timers if request]]
@@ -360,7 +361,7 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
             world.fail(check, text)
             return
         for text in history.deletions.violations(
-            *[await _read_log(client, key) for key in (ARCHIVE_KEY, SOURCE_KEY, SCRATCH_KEY)]
+            *[await read_log(client, key) for key in (ARCHIVE_KEY, SOURCE_KEY, SCRATCH_KEY)]
         ):
             world.fail("deletions", text)
             return
@@ -404,7 +405,7 @@ def _decode_log(read_reply: Reply) -> list[str]:
     return msgspec.json.decode(read_reply.result, type=dict[str, list[str]])["log"]
 
 
-async def _read_log(client: StateMachineClient, key: str) -> list[str]:
+async def read_log(client: StateMachineClient, key: str) -> list[str]:
     return _decode_log(await _read_object(client, "cell", key))
 
 
@@ -426,6 +427,6 @@ async def _call_until_done(client: StateMachineClient, request: Request) -> Repl
 
 def get_history(world: ClientWorld) -> ObjectsHistory:
     """Return the history that all clients of the run share, creating it on first use."""
-    history = world.shared.setdefault("arena", ObjectsHistory())
+    history = world.shared.setdefault(HISTORY_KEY, ObjectsHistory())
     assert isinstance(history, ObjectsHistory)
     return history

@@ -15,6 +15,7 @@ from quorate.lab.simulation.workloads.objects.client import WorkloadClient, chec
 from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS
 from quorate.lab.simulation.workloads.objects.frontend import FramedServer
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.restores import find_restore_violations
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.objects.model.loader import UserCode
@@ -39,7 +40,8 @@ def _create_scenario(workload: Workload) -> Scenario:
     plan = workload.plan
     client_type = ShardedClient if plan.shards > 1 else WorkloadClient
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
-    return Scenario(client, partial(check_final_state, client_type.cells))
+    check_restores = partial(find_restore_violations, workload, client_type.cells, _make_observed_objects)
+    return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores)
 
 
 OBJECTS: Final = SimulatedService(
@@ -56,6 +58,6 @@ OBJECTS: Final = SimulatedService(
     sharded_coverage=(
         *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
         *("cross-shard commits", "lock conflicts", "shards dropped", "listings", "responses discarded", "opaque ids"),
-        "late commits",
+        *("late commits", "backup"),
     ),
 )

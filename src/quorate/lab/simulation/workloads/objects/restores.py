@@ -1,0 +1,130 @@
+"""Restores the backups of a simulated run as new clusters, and checks their objects against the run's history.
+
+A restored cluster must have every write that was acknowledged before its backup began. It may have any later request,
+but only whole and at most once, and it must run the tasks that those requests scheduled. The restored node loses power
+once, while it resolves the transactions and slot moves that the backup caught in progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
+from quorate.lab.simulation.harness.shard_operator import SavedBackup
+from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
+from quorate.lab.simulation.harness.workload import Workload
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.runtime.machine import EPOCH_MS
+from quorate.lab.simulation.runtime.scheduler import Simulation, UnhandledError
+from quorate.lab.simulation.runtime.violation import Violation, format_error
+from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
+from quorate.lab.simulation.workloads.objects.client import CALL_TIMEOUT_S, HISTORY_KEY, RETRY_DELAY_S, read_log
+from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.node.disaster_recovery import RecoveryError, RecoveryOptions, inspect_backup, restore_backup
+from quorate.services.sharded import ShardedService
+from quorate.storage.backup import CorruptBackupError
+
+RESTORED_KEY: Final = "backups restored"
+MAX_RESTORES: Final = 2
+"""The number of backups that one run restores."""
+MAX_POWER_LOSS_DELAY_S: Final = 2.0
+TIMEOUT_S: Final = 90.0
+
+
+def find_restore_violations(
+    workload: Workload, cells: Sequence[str], create_service: Callable[[NodeId, StateHashChecker], ShardedService]
+) -> Iterator[Violation]:
+    """Restore some of the run's backups, unless they also hold other services, and yield what is wrong with them."""
+    history = workload.shared.get(HISTORY_KEY)
+    if workload.world is None or history is None or workload.plan.service != "objects":
+        return
+    random, shards = Random(f"{workload.plan.seed}/restores"), workload.world.shards
+    for backup in random.sample(shards.backups, min(MAX_RESTORES, len(shards.backups))):
+        expected = _history_before(history, backup.started_s)
+        restored = _RestoredCluster(Random(random.random()), create_service, shards.invariants.latest_time_ms)
+        try:
+            restored.restore(backup)
+            problems = [*expected.violations(restored.read_final_logs(expected, cells))]
+        except (Violation, UnhandledError, RecoveryError, CorruptBackupError) as error:
+            problems = [("recovery", format_error(error))]
+        finally:
+            restored.close()
+        workload.coverage[RESTORED_KEY] += 1
+        for check, text in problems:
+            yield Violation("restore", f"the backup from {backup.started_s:.6f} s failed the check of {check}: {text}")
+
+
+def _history_before(history: ObjectsHistory, time_s: float) -> ObjectsHistory:
+    """Return the requests, without the responses that arrived after `time_s`."""
+    before = ObjectsHistory()
+    for request in history.requests:
+        is_known = request.ended_s is not None and request.ended_s < time_s
+        before.requests.append(
+            request if is_known else replace(request, ended_s=None, read_versions={}, written_versions={})
+        )
+    return before
+
+
+class _RestoredCluster:
+    """A cluster of one node, in a simulation of its own, whose clock continues from the end of the original run."""
+
+    def __init__(
+        self, random: Random, create_service: Callable[[NodeId, StateHashChecker], ShardedService], time_ms: int
+    ) -> None:
+        self._random = random
+        self._clock_offset_ms = max(time_ms - EPOCH_MS, 0)
+        self._simulation = Simulation(random.getrandbits(64))
+        services = [create_service(0, StateHashChecker(self._simulation.stop))]
+        self._cluster = SimulatedCluster(self._simulation, ClusterSettings(1, services))
+
+    def restore(self, backup: SavedBackup) -> None:
+        disk, options = self._cluster.disks[0], RecoveryOptions("e" * 32, "f" * 32, 0, self._cluster.peer_address(0))
+        with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
+            path = Path(directory, "backup")
+            path.write_bytes(backup.data)
+            # A restore changes the stores without applying a command, so their states must not be compared.
+            source = inspect_backup(path, lambda _, shard: ObservedStore(StateHashChecker(lambda _: None), 0, shard))
+            machine = self._simulation.boot(client_host(0))
+            disk.attach(machine)
+            self._simulation.run(machine, restore_backup(disk, path, source, options))
+            disk.detach()
+        self._cluster.settings = replace(self._cluster.settings, protocol=source.protocol)
+        self._start()
+        self._simulation.run_until(self._simulation.now_s + self._random.uniform(0, MAX_POWER_LOSS_DELAY_S))
+        self._cluster.kill(0, power_loss=True)
+        self._start()
+
+    def _start(self) -> None:
+        self._cluster.start(0)
+        self._cluster.machine(0).wall_offset_ms = self._clock_offset_ms
+
+    def read_final_logs(self, expected: ObjectsHistory, cells: Sequence[str]) -> dict[str, list[str]]:
+        """Return the log of each cell once the scheduled tasks have run. Raises `Violation` if they do not."""
+
+        async def read() -> dict[str, list[str]]:
+            pending = ["the reads of the cells"]
+            try:
+                async with (
+                    asyncio.timeout(TIMEOUT_S),
+                    StateMachineClient(self._cluster.client_addresses(), self._random, CALL_TIMEOUT_S) as client,
+                ):
+                    while True:
+                        logs = {key: await read_log(client, key) for key in cells}
+                        if not (pending := expected.pending_follow_ups(logs)):
+                            return logs
+                        await asyncio.sleep(5 * RETRY_DELAY_S)
+            except TimeoutError:
+                raise Violation("liveness", f"the restored cluster never finished {', '.join(pending)}") from None
+
+        return self._simulation.run(self._simulation.boot(client_host(1)), read())
+
+    def close(self) -> None:
+        for host in [*self._simulation.machines]:
+            self._simulation.kill(host)
