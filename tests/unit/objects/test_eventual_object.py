@@ -6,6 +6,7 @@ import asyncio
 import copy
 import dataclasses
 import json
+import re
 import pickle
 import types
 from pathlib import Path
@@ -23,7 +24,7 @@ from quorate.cli.run.serve import _check_schema_compatibility
 from quorate.crdt.entries import Element, Entries, Tally
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of
-from quorate.objects.model.schema import schema_of
+from quorate.objects.model.schema import Schema, incompatible_changes
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, decode_changes, encode_entries
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, RunTransaction
 from quorate.objects.worker.environment import real_environment
@@ -310,13 +311,10 @@ def structs(*names: str, **options: Any) -> dict[str, Any]:
         ([None, {}], "from a quorate.Object to a quorate.EventualObject"),
     ],
 )
-def test_schema_check_of_successive_releases(tmp_path: Path, releases: list[Any], message: str) -> None:
-    def serve(fields: dict[str, Any] | None) -> None:
-        cls = define({}, quorate.Object) if fields is None else define(fields)
-        _check_schema_compatibility(Path("shop.py"), tmp_path, schema_of(UserCode([cls])), "")
-
-    for fields in releases[:-1] if message else releases:
-        serve(fields)
-    if message:
-        with pytest.raises(CliError, match=message):
-            serve(releases[-1])
+def test_schema_check_of_successive_releases(releases: list[Any], message: str) -> None:
+    registered: list[Schema] = []
+    for fields in releases:
+        schema = UserCode([define({}, quorate.Object) if fields is None else define(fields)]).schema
+        found = "".join(change.message for change in incompatible_changes(registered, schema))
+        registered.append(schema)
+        assert re.search(message, found) if message and len(registered) == len(releases) else not found

@@ -26,7 +26,7 @@ from quorate.objects.model import pydantic_json
 from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import RemoteFunction, decode_custom_type, object_type_of
-from quorate.objects.model.schema import incompatible_changes, schema_of
+from quorate.objects.model.schema import incompatible_changes
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQuery
 from tests.support.objects_cluster import Cluster
@@ -126,6 +126,11 @@ def send(hint: Any, value: Any) -> Any:
 def receive(hint: Any, value: Any) -> Any:
     function = echo(hint)
     return msgspec.json.decode(function.encode_result(value), type=function.return_type, dec_hook=decode_custom_type)
+
+
+def incompatibility(old: Any, new: Any) -> str:
+    before, after = (UserCode([holder(hint)]).schema for hint in (old, new))
+    return "".join(change.message for change in incompatible_changes([before], after))
 
 
 def reload(old: Any, new: Any, value: Any) -> Any:
@@ -284,7 +289,7 @@ def test_field_added_to_a_pydantic_dataclass_gets_its_default() -> None:
 
     old = item()
     assert reload(holder(old), holder(item(count=Field(3, gt=0))), old()).count == 3
-    assert [*incompatible_changes(*(schema_of(UserCode([holder(cls)])) for cls in (old, item(count=Field(gt=0)))))]
+    assert incompatibility(old, item(count=Field(gt=0)))
 
 
 @pytest.mark.parametrize(
@@ -338,13 +343,12 @@ def test_stricter_validator_leaves_stored_state_readable() -> None:
     old = pydantic.create_model("Item", count=(int, ...))
     new = pydantic.create_model("Item", count=(int, Field(gt=0, alias="n")), tags=(list[str], []))
     assert vars(reload(holder(old), holder(new), old(count=-1))) == {"count": -1, "tags": []}
-    assert not [*incompatible_changes(*(schema_of(UserCode([holder(model)])) for model in (old, new)))]
+    assert not incompatibility(old, new)
 
 
 def test_changed_model_field_needs_an_upgrade() -> None:
     old, new = pydantic.create_model("Item", count=(int, ...)), pydantic.create_model("Item", total=(int, ...))
-    [(_, message)] = incompatible_changes(*(schema_of(UserCode([holder(model)])) for model in (old, new)))
-    assert "Item.count: int was removed" in message
+    assert "Item.count: int was removed" in incompatibility(old, new)
 
     def upgrade(cls: type, state: dict[str, Any], version: int) -> None:
         state["value"][0]["total"] = state["value"][0].pop("count")

@@ -58,7 +58,7 @@ from quorate.cli.run.reload import CodeWatcher
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
-from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
+from quorate.objects.model.schema import Schema, incompatible_changes, parse_schema
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
 from quorate.services import registry
@@ -317,35 +317,26 @@ def _check_schema_compatibility(file: Path, data: Path, schema: Schema, alternat
     Raises:
         CliError: The schemas are incompatible. The message ends with `alternative`.
     """
-    saved_json = load_classes(data)
-    if saved_json is not None:
-        saved_schema = parse_schema(saved_json)
-        problems = dict(incompatible_changes(saved_schema, schema))
-        # The saved schema only says what may have been written, so check the actual objects. This allows rolling back a
-        # release that wrote nothing.
-        suspects = {
-            type_name
-            for type_name in problems
-            if not has_type_changes(saved_schema.classes[type_name], schema.classes[type_name])
-        }
-        if suspects and (reasons := _find_unreadable_classes(file, data, suspects)) is not None:
-            for type_name in suspects - reasons.keys():
-                del problems[type_name]
-            for type_name, reason in reasons.items():
-                problems[type_name] = f"{problems[type_name].rstrip()}\n  For example: {reason}\n"
-        if problems:
-            lines = [f"{file} is incompatible with the objects stored in {data}:", *problems.values(), alternative]
-            raise CliError("\n".join(lines))
-        if removed := [
-            class_schema.name for name, class_schema in saved_schema.classes.items() if name not in schema.classes
-        ]:
-            click.echo(
-                f"{file} no longer defines {' and '.join(removed)}: the stored objects are kept but cannot be "
-                "accessed.",
-                err=True,
-            )
-        schema = schema.with_removed_classes(saved_schema)
-    save_classes(data, schema.to_json())
+    saved = [parse_schema(line) for line in (load_classes(data) or "").splitlines()]
+    problems, suspects = {}, set()
+    for change in reversed(incompatible_changes(saved, schema)):
+        type_name = change.part.name
+        if type_name in schema.classes:
+            problems[type_name] = change.message
+            if change.can_retire and " changed from " not in change.message:
+                suspects.add(type_name)
+    # The saved schemas only say what may have been written, so check the actual objects. This allows rolling back a
+    # release that wrote nothing.
+    if suspects and (reasons := _find_unreadable_classes(file, data, suspects)) is not None:
+        for type_name in suspects - reasons.keys():
+            del problems[type_name]
+        for type_name, reason in reasons.items():
+            problems[type_name] = f"{problems[type_name].rstrip()}\n  For example: {reason}\n"
+    if problems:
+        lines = [f"{file} is incompatible with the objects stored in {data}:", *problems.values(), alternative]
+        raise CliError("\n".join(lines))
+    earlier = [item for item in saved if item.digest != schema.digest]
+    save_classes(data, "\n".join(item.to_json() for item in [*earlier, schema]))
 
 
 def _find_unreadable_classes(file: Path, data: Path, type_names: Collection[str]) -> dict[str, str] | None:

@@ -7,6 +7,7 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 - `struct_codecs` has the codecs for dataclasses, `msgspec.Struct` and pydantic models.
 - `models` recognizes pydantic's types.
 - `plain_values` presents encoded state as plain values, for migrations.
+- `layout` describes encoded values as data and compares two descriptions, which `layout_builder` derives.
 
 For every value that an annotation allows, decoding returns an equal value with the same types at every level. Objects
 that were shared are shared again, and no `__init__` or `__post_init__` runs. Any other value is rejected during

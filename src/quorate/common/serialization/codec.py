@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_origin
 
 import msgspec
 
 from quorate.common.serialization.plain_values import PlainState, shared_positions
 from quorate.common.serialization.schema import CodecBuilder, describe_hint
-from quorate.common.serialization.struct_codecs import FieldCodecs
+from quorate.common.serialization.struct_codecs import Additions, FieldCodecs
 from quorate.common.serialization.type_codecs import (
     ENCODED_REFERENCE_MARKER,
     ContainerCodec,
     DecodedObjects,
+    NotInLayout,
     Plain,
     SerializationError,
     TypeCodec,
@@ -86,16 +87,20 @@ class ArgumentsCodec:
 class AttributesCodec:
     """Serializes the annotated attributes of a class, which make up its state, by name."""
 
-    def __init__(self, hints: Mapping[str, Any], error_prefix: str) -> None:
-        """Build the codecs of the attributes. Raises `TypeError` like `build_codecs`."""
-        builder = CodecBuilder()
+    def __init__(self, hints: Mapping[str, Any], error_prefix: str, additions: Additions | None = None) -> None:
+        """Build the codecs of the attributes. Raises `TypeError` like `build_codecs`.
+
+        With `additions`, the codec reads and writes an earlier layout, and encoding can also raise `NotInLayout`.
+        """
+        self._additions = additions
+        builder = CodecBuilder(additions)
         self._codecs = build_codecs(hints, error_prefix, builder)
         fields = ", ".join(f"{name!r}: {describe_hint(hint)}" for name, hint in hints.items())
         self.schema_text = f"{{{fields}}} {builder.record_fields()}"
         """A description of all names and types, which is equal for equal declarations."""
         self.is_immutable = all(codec.is_immutable for codec in self._codecs.values())
         """Whether all values are immutable."""
-        self._fields = FieldCodecs(self._codecs)
+        self._fields = FieldCodecs(self._codecs, None, additions)
 
     def encode(self, values: Mapping[str, Any]) -> bytes:
         """Encode the attributes. Equal values produce equal bytes. Raises `SerializationError`."""
@@ -108,9 +113,12 @@ class AttributesCodec:
         """
         seen: dict[int, int] = {}
         data = _pack(self._to_plain(values, seen))
-        return data, shared_positions(
-            [values[name] for name in self._codecs], seen
-        ) if ENCODED_REFERENCE_MARKER in data else []
+        if ENCODED_REFERENCE_MARKER not in data:
+            return data, []
+        added = {} if self._additions is None else self._additions.fields
+        omitted = {get_origin(annotation) or annotation: fields for annotation, fields in added.items()}
+        stored = [values[name] for name in self._fields.stored_names]
+        return data, shared_positions(stored, seen, omitted)
 
     def decode_migrated(self, state: PlainState) -> dict[str, Any]:
         """Convert the plain fields of a migrated state to the declared types. Raises `SerializationError`."""
@@ -139,10 +147,16 @@ class AttributesCodec:
         return data, self._verify_round_trip(plain, data)
 
     def _to_plain(self, values: Mapping[str, Any], seen: dict[int, int]) -> dict[str, Plain]:
+        omitted_ids = None if self._additions is None else self._additions.omitted_ids
+        if omitted_ids:
+            omitted_ids.clear()
         try:
-            return self._fields.encode(values, seen)
+            plain = self._fields.encode(values, seen)
         except RecursionError as error:
             raise SerializationError("the value is nested too deeply") from error
+        if omitted_ids and len({*omitted_ids} - seen.keys()) < len(omitted_ids):
+            raise NotInLayout  # an added field shares its list or dict with another field
+        return plain
 
     def _verify_round_trip(self, plain: dict[str, Plain], data: bytes) -> Iterator[int]:
         decoded: DecodedObjects = []

@@ -100,6 +100,13 @@ def model_fields(model: Any) -> list[ModelField]:
     return fields
 
 
+def input_path(model: Any, name: str) -> list[str | int]:
+    """Return the keys under which a model's JSON input has this field."""
+    alias = model.model_fields[name].validation_alias if model.model_config.get("validate_by_alias", True) else None
+    alias = getattr(alias, "choices", [alias])[0] or name
+    return [*getattr(alias, "path", [alias])]
+
+
 def dataclass_fields(cls: Any) -> list[Any]:
     """Return the fields of a dataclass. A default that is pydantic's `Field(...)` is replaced by the one it holds."""
     return [

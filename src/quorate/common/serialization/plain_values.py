@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -25,6 +25,7 @@ from quorate.common.serialization.type_codecs import (
     FACTORY_FALLBACK_PREFIX,
     REFERENCE_MARKER,
     DecodedObjects,
+    OptionalKey,
     Plain,
     SerializationError,
     TypeCodec,
@@ -41,12 +42,13 @@ _Markers: TypeAlias = tuple[tuple[Any, ...], ...]
 """The markers around a value, outermost first. Each is a name and its arguments, without the value."""
 
 
-def shared_positions(values: Sequence[Any], mutable_ids: Mapping[int, int]) -> list[int]:
+def shared_positions(values: Sequence[Any], mutable_ids: Mapping[int, int], omitted: Mapping[Any, Collection[str]]) -> list[int]:
     """Return, for each `same` marker in order, the position of its target among all encoded containers.
 
     Args:
         values: The fields of the state, in encoding order.
         mutable_ids: The IDs of the mutable objects, as collected during encoding.
+        omitted: The fields of each class that were not encoded.
     """
     positions: dict[int, int] = {}
     targets: list[int] = []
@@ -54,7 +56,7 @@ def shared_positions(values: Sequence[Any], mutable_ids: Mapping[int, int]) -> l
     stack = [*reversed(values)]
     while stack:
         value = stack.pop()
-        children = _children(value)
+        children = _children(value, omitted.get(type(value), ()))
         if children is None:
             continue
         if object_id(value) in positions:
@@ -68,7 +70,7 @@ def shared_positions(values: Sequence[Any], mutable_ids: Mapping[int, int]) -> l
     return targets
 
 
-def _children(value: Any) -> Sequence[Any] | None:
+def _children(value: Any, omitted: Collection[str]) -> Sequence[Any] | None:
     """Return the contents of a container in encoding order, or `None` for any other value."""
     if type(value) in _SCALAR_TYPES or isinstance(value, enum.Enum):
         return None
@@ -77,7 +79,7 @@ def _children(value: Any) -> Sequence[Any] | None:
     if isinstance(value, dict):
         return [*value, *value.values()]
     if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or is_model(type(value)):
-        return [getattr(value, field.name) for field in fields_of(type(value))]
+        return [getattr(value, field.name) for field in fields_of(type(value)) if field.name not in omitted]
     return None
 
 
@@ -103,6 +105,16 @@ class PlainState:
         """Maps the ID of a value that is being converted to the index of its result in `decoded`."""
         self.fields: dict[str, Any] = {}
         self._fill(self.fields, msgspec.msgpack.decode(data).items())
+
+    def class_of(self, container: Any) -> str:
+        """Return the name of the class that was stored with a list or dict, or an empty string."""
+        return next((arguments[0] for marker, *arguments in self._markers_of(container, None) if marker == "class"), "")
+
+    def add_field(self, record: Any, key: str | int, data: bytes) -> None:
+        """Add an encoded value to one of the state's records. If the record is a list, `key` must be its length."""
+        if isinstance(record, list):
+            record.append(None)
+        self._fill(record, [(OptionalKey(key) if isinstance(key, str) else key, msgspec.msgpack.decode(data))])
 
     # --- to plain values ---------------------------------------------------------------------
 
@@ -177,6 +189,8 @@ class PlainState:
         return markers if marked_value is value or (type(marked_value) is type(value) and marked_value == value) else ()
 
     def _wrap_untyped(self, value: Any, location: object) -> Plain:
+        if type(value) is OptionalKey:
+            return value
         markers = self._markers_of(value, location)
         return value if not markers and type(value) in _SCALAR_TYPES else _MigratedValue(self, value, markers)
 

@@ -21,7 +21,7 @@ import msgspec
 
 from quorate.common.serialization import type_codecs
 from quorate.common.serialization.models import derives_from, is_model, model_fields, stored_type
-from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
+from quorate.common.serialization.struct_codecs import Additions, RecordCodec, fields_of
 from quorate.common.serialization.type_codecs import TypeCodec
 
 _SCALAR_TYPES: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
@@ -108,7 +108,10 @@ def _describe_member(hint: Any) -> str:
 class CodecBuilder:
     """Builds a `TypeCodec` for a type annotation, reusing one codec per record type to support recursive types."""
 
-    def __init__(self) -> None:
+    def __init__(self, additions: Additions | None = None, *, ignores_unknown_fields: bool = False) -> None:
+        """With `additions`, the codecs read and write an earlier layout."""
+        self._additions = additions
+        self._ignores_unknown_fields = ignores_unknown_fields
         self._record_codecs: dict[Any, RecordCodec] = {}
         self.has_mutable_types = False
         """Whether any annotation so far contains a list, a dict, or a record that is not frozen and hashable."""
@@ -153,7 +156,8 @@ class CodecBuilder:
         if (declared_type.__module__, declared_type.__qualname__) in _TEXT_TYPES:
             return type_codecs.TextCodec(declared_type, self.codec_for)
         if issubclass(declared_type, enum.Enum):
-            return type_codecs.EnumCodec(declared_type, self.codec_for)
+            added = () if self._additions is None else self._additions.members.get(declared_type, ())
+            return type_codecs.EnumCodec(declared_type, self.codec_for, added)
         if declared_type in (list, abc.MutableSequence):
             self.has_mutable_types = True
             return type_codecs.ListCodec(self.codec_for(type_args[0]), self.codec_for)
@@ -170,7 +174,7 @@ class CodecBuilder:
                 self.codec_for(key), self.codec_for(item), _DICT_TYPES[declared_type], self.codec_for
             )
         if issubclass(declared_type, tuple) and hasattr(declared_type, "_fields"):
-            hints = self._field_hints(annotation)
+            hints = field_hints(annotation)
             untyped = next((name for name in declared_type._fields if name not in hints), None)
             if untyped is not None:
                 raise TypeError(
@@ -195,29 +199,17 @@ class CodecBuilder:
 
     def _record_codec(self, declared_type: type, annotation: Any) -> TypeCodec:
         if annotation not in self._record_codecs:
-            record = self._record_codecs[annotation] = RecordCodec(declared_type, self.codec_for)
+            record = self._record_codecs[annotation] = RecordCodec(declared_type, self.codec_for, self._ignores_unknown_fields)
             self.has_mutable_types |= not record.has_value_semantics
             try:
-                hints = self._field_hints(annotation)
+                hints = field_hints(annotation)
                 record.set_field_codecs(
-                    {field.name: self.codec_for(hints[field.name]) for field in fields_of(declared_type)}
+                    {field.name: self.codec_for(hints[field.name]) for field in fields_of(declared_type)}, self._additions, annotation
                 )
             except BaseException:
                 del self._record_codecs[annotation]
                 raise
         return self._record_codecs[annotation]
-
-    def _field_hints(self, annotation: Any) -> dict[str, Any]:
-        """Return the annotations of a class and its bases, with type variables substituted. Raises `TypeError`."""
-        declared_type = get_origin(annotation) or annotation
-        if is_model(declared_type):  # pydantic has already substituted them
-            return resolve_hints(declared_type, declared_type.__qualname__)
-        hints: dict[str, Any] = {}
-        for base, bindings in _bases_with_bindings(declared_type, get_args(annotation)):
-            base_hints = resolve_hints(base, base.__qualname__)
-            for name in inspect.get_annotations(base):
-                hints[name] = _substitute(base_hints[name], bindings)
-        return hints
 
     def _literal_codec(self, values: Sequence[Any]) -> TypeCodec:
         if not {*map(type, values)} <= {type(None), bool, int, str, bytes}:
@@ -248,6 +240,19 @@ class CodecBuilder:
         # Omit the item types, because the items are checked by their own codecs.
         outer = get_origin(annotation) if get_origin(annotation) in (list, tuple, dict) else annotation
         return type_codecs.ConstrainedCodec(codec, Annotated[(outer, *constraints)], self.codec_for)
+
+
+def field_hints(annotation: Any) -> dict[str, Any]:
+    """Return the annotations of a class and its bases, with type variables substituted. Raises `TypeError`."""
+    declared_type = get_origin(annotation) or annotation
+    if is_model(declared_type):  # pydantic has already substituted them
+        return resolve_hints(declared_type, declared_type.__qualname__)
+    hints: dict[str, Any] = {}
+    for base, bindings in _bases_with_bindings(declared_type, get_args(annotation)):
+        base_hints = resolve_hints(base, base.__qualname__)
+        for name in inspect.get_annotations(base):
+            hints[name] = _substitute(base_hints[name], bindings)
+    return hints
 
 
 def _bases_with_bindings(declared_type: type, type_args: Sequence[Any]) -> Iterator[tuple[type, Mapping[Any, Any]]]:

@@ -15,6 +15,8 @@ import msgspec
 from quorate.common.serialization.models import blank_model, check_storable, dataclass_fields, is_model, model_fields
 from quorate.common.serialization.type_codecs import (
     DecodedObjects,
+    NotInLayout,
+    OptionalKey,
     Plain,
     SeenObjects,
     SerializationError,
@@ -27,27 +29,105 @@ _set_class: Final = vars(object)["__class__"].__set__
 """Sets `__class__`, even on a frozen object."""
 
 
+class AddedField:
+    """A field that an earlier layout lacks, with the value that it has in the data of that layout."""
+
+    def __init__(self, codec: TypeCodec, default: Any = dataclasses.MISSING) -> None:
+        self._codec = codec
+        self._encoded = None if default is dataclasses.MISSING else msgspec.msgpack.encode(codec.encode(default, None))
+        self._length = len(default) if isinstance(default, list | dict) else None
+
+    def check_default(self, value: Any, omitted_ids: list[int]) -> None:
+        """Raise `NotInLayout` unless the value is the default, and append the IDs of its mutable objects."""
+        if isinstance(value, list | dict) and len(value) != self._length:
+            raise NotInLayout  # without encoding a container that may be large
+        seen: dict[int, int] = {}
+        try:
+            encoded = msgspec.msgpack.encode(self._codec.encode(value, seen))
+        except (TypeError, ValueError, OverflowError):
+            raise NotInLayout from None  # the layout that has the field reports the error with its path
+        if encoded != self._encoded:
+            raise NotInLayout
+        omitted_ids += seen
+
+    def new_default(self, name: str) -> Any:
+        if self._encoded is None:
+            raise SerializationError(f"Object missing field `{name}`, which has no constant default")
+        return self._codec.decode(msgspec.msgpack.decode(self._encoded), [])
+
+
+@dataclasses.dataclass(frozen=True)
+class Additions:
+    """Everything that some annotations have gained since an earlier layout. Codecs use it to keep to that layout."""
+
+    fields: Mapping[Any, Mapping[str, AddedField]] = dataclasses.field(default_factory=dict)
+    """The added fields by the annotation of their record, which is None for the outermost fields."""
+    members: Mapping[Any, Sequence[Any]] = dataclasses.field(default_factory=dict)
+    classes: Collection[Any] = ()
+    omitted_ids: list[int] = dataclasses.field(default_factory=list)
+    """The mutable objects that were left out of the value that is being encoded. None of them may be shared."""
+
+
 class FieldCodecs:
     """Encodes and decodes a fixed set of named fields, each with its own codec."""
 
-    def __init__(self, codecs: Mapping[str, TypeCodec], encoded_names: Mapping[str, str] | None = None) -> None:
-        """Store the codecs by field name. `encoded_names` gives the fields that have a different name when encoded."""
+    def __init__(
+        self,
+        codecs: Mapping[str, TypeCodec],
+        encoded_names: Mapping[str, str] | None = None,
+        additions: Additions | None = None,
+        annotation: Any = None,
+    ) -> None:
+        """Store the codecs by field name.
+
+        `encoded_names` gives the fields that have a different name when encoded. The fields that `additions` has for
+        `annotation` are not encoded, and get their recorded defaults when they are missing.
+        """
         self._codecs = {(encoded_names or {}).get(name, name): (name, codec) for name, codec in codecs.items()}
+        self.added = {} if additions is None else additions.fields.get(annotation, {})
+        self._omitted_ids = [] if additions is None else additions.omitted_ids
+        self._stored = {key: item for key, item in self._codecs.items() if item[0] not in self.added}
+        self.stored_names = tuple(self._stored)
+
+    def omit_added(self, rows: Collection[dict[str, Any]]) -> None:
+        """Remove the added fields, which must be immutable, from all rows. Raises `NotInLayout`."""
+        for name, added in self.added.items():
+            values = [row.pop(name) for row in rows]
+            for value in dict(zip(map(id, values), values, strict=True)).values():
+                added.check_default(value, self._omitted_ids)
+
+    def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
+        """Implement `TypeCodec.keep_unknown_fields` for two dicts, or for two lists of fields."""
+        if type(plain) is not dict:
+            pairs = zip(self._codecs.values(), plain, previous, strict=False)
+            known = [codec.keep_unknown_fields(item, old) for (_, codec), item, old in pairs]
+            return [*known, *plain[len(known) :], *previous[len(plain) :]]
+        for key, old in previous.items():
+            plain[key] = self._codecs[key][1].keep_unknown_fields(plain[key], old) if key in self._codecs else old
+        return plain
+
+    def without_unknown(self, plain: Plain) -> Plain:
+        if type(plain) is dict:
+            return {key: item for key, item in plain.items() if key in self._codecs}
+        return plain[: len(self._codecs)]
 
     def columns(self, rows: Collection[Mapping[str, Any]]) -> Iterator[tuple[str, TypeCodec, list[Any]]]:
         """Yield each field's encoded name, its codec and its values in all `rows`.
 
         Converting by column is much faster.
         """
-        for encoded_name, (_, codec) in self._codecs.items():
+        for encoded_name, (_, codec) in self._stored.items():
             yield encoded_name, codec, [*map(itemgetter(encoded_name), rows)]
 
     def encode(self, values: Mapping[str, Any], seen: SeenObjects) -> dict[str, Plain]:
-        """Encode all fields in declaration order. Raises `SerializationError`."""
+        """Encode all fields in declaration order. Raises `SerializationError` or `NotInLayout`."""
         plain: dict[str, Plain] = {}
         name = ""
         try:
-            for encoded_name, (name, codec) in self._codecs.items():
+            if self.added:
+                for name, added in self.added.items():
+                    added.check_default(values[name], self._omitted_ids)
+            for encoded_name, (name, codec) in self._stored.items():
                 plain[encoded_name] = codec.encode(values[name], seen)
         except SerializationError as error:
             raise error.prepend_path(f".{name}") from None
@@ -56,7 +136,7 @@ class FieldCodecs:
         return plain
 
     def decode(self, plain: Plain, decoded: DecodedObjects) -> Iterator[tuple[str, Any]]:
-        """Yield the name and value of each field that is present, in encoded order.
+        """Yield the name and value of each field that is present, in encoded order, and then of the added ones.
 
         If `plain` is a list, it holds the leading fields by position. Raises `SerializationError`.
         """
@@ -66,6 +146,8 @@ class FieldCodecs:
             plain = dict(zip(self._codecs, plain, strict=False))
         for encoded_name, item in plain.items():
             if encoded_name not in self._codecs:
+                if type(encoded_name) is OptionalKey:
+                    continue
                 raise SerializationError(f"Object contains unknown field `{encoded_name}`")
             name, codec = self._codecs[encoded_name]
             try:
@@ -73,6 +155,10 @@ class FieldCodecs:
             except SerializationError as error:
                 raise error.prepend_path(f".{name}") from None
             yield name, value
+        if self.added:
+            for encoded_name, (name, _) in self._codecs.items():
+                if name in self.added and encoded_name not in plain:
+                    yield name, self.added[name].new_default(name)
 
 
 def fields_of(record_type: Any) -> Sequence[Any]:
@@ -92,7 +178,9 @@ class RecordCodec(TypeCodec):
     Decoding runs none of the class's code, except the default factories of fields that are missing from the data.
     """
 
-    def __init__(self, record_type: type, build_codec: Callable[[type], TypeCodec]) -> None:
+    def __init__(self, record_type: type, build_codec: Callable[[type], TypeCodec], ignores_unknown: bool) -> None:
+        self._ignores_unknown = ignores_unknown
+        self._is_added = False
         self._record_type = record_type
         self._is_array_like = False
         self._tag: tuple[str, Any] | None = None
@@ -131,7 +219,7 @@ class RecordCodec(TypeCodec):
         self._fields = FieldCodecs({})
         super().__init__((record_type,), (list, tuple) if self._is_array_like else (dict,), build_codec)
 
-    def set_field_codecs(self, codecs: Mapping[str, TypeCodec]) -> None:
+    def set_field_codecs(self, codecs: Mapping[str, TypeCodec], additions: Additions | None, annotation: Any) -> None:
         """Set the codecs of the fields. This is separate from the constructor because the type may be recursive."""
         self._field_names = tuple(codecs)
         encoded_names = {}
@@ -141,8 +229,9 @@ class RecordCodec(TypeCodec):
                 self._defaults[field.name] = field.default_factory
             elif field.default not in (dataclasses.MISSING, msgspec.NODEFAULT):
                 self._defaults[field.name] = partial(lambda value: value, field.default)
-        self._fields = FieldCodecs(codecs, encoded_names)
-        if not all(codec.is_immutable for codec in codecs.values()) or [*encoded_names.values()] != [*codecs]:
+        self._fields = FieldCodecs(codecs, encoded_names, additions, annotation)
+        self._is_added = additions is not None and annotation in additions.classes
+        if self._is_added or not all(codec.is_immutable for codec in codecs.values()) or [*encoded_names.values()] != [*codecs]:
             self._to_dicts = None
 
     def accepts(self, plain: Plain) -> bool:
@@ -150,6 +239,13 @@ class RecordCodec(TypeCodec):
             return super().accepts(plain)
         field, tag = self._tag
         return bool((plain[0] if plain else None) == tag if self._is_array_like else plain.get(field) == tag)
+
+    def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
+        if not self.accepts(plain) or not self.accepts(previous):
+            return plain
+        if self._is_array_like and self._tag is not None:
+            return [plain[0], *self._fields.keep_unknown_fields(plain[1:], previous[1:])]
+        return self._fields.keep_unknown_fields(plain, previous)
 
     def encode_many(
         self, values: Collection[Any], seen: SeenObjects, labels: Iterable[Any] | None = None
@@ -161,6 +257,7 @@ class RecordCodec(TypeCodec):
             self.has_value_semantics or register_if_all_new(values, seen)
         ):
             return super().encode_many(values, seen, labels)
+        self._fields.omit_added(plain_values)
         try:
             for name, codec, column in self._fields.columns(plain_values):
                 encoded_column = codec.encode_many(column, seen)
@@ -174,7 +271,7 @@ class RecordCodec(TypeCodec):
         if (
             self._to_dicts is None
             or {*map(type, plain_values)} != {dict}
-            or {*map(tuple, plain_values)} != {self._field_names}
+            or {*map(tuple, plain_values)} != {self._fields.stored_names}
         ):
             return super().decode_many(plain_values, decoded)
         instances = [self._new_instance() for _ in plain_values]
@@ -182,9 +279,13 @@ class RecordCodec(TypeCodec):
             decoded += instances
         for name, codec, column in self._fields.columns(plain_values):
             _exhaust(map(self._set_field, instances, repeat(name), codec.decode_many(column, decoded)))
+        for name, added in self._fields.added.items():
+            _exhaust(map(self._set_field, instances, repeat(name), repeat(added.new_default(name))))
         return instances
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        if self._is_added:
+            raise NotInLayout
         reference = None if self.has_value_semantics else back_reference(value, seen)
         if reference is not None:
             return reference
@@ -211,6 +312,8 @@ class RecordCodec(TypeCodec):
                 if self._is_array_like
                 else {name: item for name, item in plain.items() if name != self._tag[0]}
             )
+        if self._ignores_unknown:
+            plain = self._fields.without_unknown(plain)
         missing = set(self._field_names)
         for name, value in self._fields.decode(plain, decoded):
             self._set_field(instance, name, value)

@@ -56,6 +56,10 @@ class SerializationError(ValueError):
         return f"{self.args[0]} - at `{self._path.lstrip('.')}`" if self._path else str(self.args[0])
 
 
+class NotInLayout(Exception):
+    """Raised when a value is encoded for an earlier layout, but uses a field, member or class that was added later."""
+
+
 REFERENCE_MARKER: Final = "same"
 ENCODED_REFERENCE_MARKER: Final = msgspec.msgpack.encode(REFERENCE_MARKER)
 """Encoded data that does not contain these bytes has no shared objects."""
@@ -100,6 +104,15 @@ class UntypedValue:
 
     def decode_as(self, codec: TypeCodec, decoded: DecodedObjects) -> Any:
         raise NotImplementedError
+
+
+class OptionalKey(str, UntypedValue):
+    """The name of a field that is given to a migration, and that is dropped if the new class does not have it."""
+
+    __slots__ = ()
+
+    def decode_as(self, codec: TypeCodec, decoded: DecodedObjects) -> Any:
+        return codec.decode(str(self), decoded)
 
 
 class TypeCodec:
@@ -170,6 +183,10 @@ class TypeCodec:
     def decode_many(self, plain_values: Collection[Plain], decoded: DecodedObjects) -> Collection[Any]:
         """Decode each value. An override may return `plain_values` itself if none of them needs conversion."""
         return [self.decode(plain, decoded) for plain in plain_values]
+
+    def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
+        """Return an encoded value with the fields that the value it replaces has, but that its classes do not declare."""
+        return plain
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         """Encode a value whose type is exactly one of `classes`."""
@@ -385,14 +402,21 @@ class EnumCodec(TypeCodec):
 
     is_immutable = True
 
-    def __init__(self, value_type: type[enum.Enum], build_codec: Callable[[type], TypeCodec]) -> None:
+    def __init__(
+        self, value_type: type[enum.Enum], build_codec: Callable[[type], TypeCodec], added: Sequence[Any] = ()
+    ) -> None:
+        """`added` are the members that the layout for which this codec encodes does not have."""
         super().__init__((value_type,), (str, int), build_codec)
+        self._added = added
         self._value_type = value_type
         by_value = issubclass(value_type, enum.Flag) or {type(member.value) for member in value_type} in ({str}, {int})
         self._plain_by_member = {member: member.value if by_value else member.name for member in value_type}
         self._member_by_plain = {plain: member for member, plain in self._plain_by_member.items()}
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        for member in self._added:
+            if value is member or (isinstance(value, enum.Flag) and member in value):
+                raise NotInLayout
         return self._plain_by_member.get(value, value.value)  # the default covers a combination of flags
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
@@ -463,6 +487,11 @@ class FixedTupleCodec(TypeCodec):
         self._check_length(plain)
         items = [codec.decode(item, decoded) for codec, item in zip(self._item_codecs, plain, strict=True)]
         return tuple.__new__(self._value_type, items)
+
+    def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
+        if not self.accepts(plain) or not self.accepts(previous) or len(plain) != len(previous):
+            return plain
+        return [codec.keep_unknown_fields(*items) for codec, *items in zip(self._item_codecs, plain, previous, strict=True)]
 
     def _check_length(self, items: Collection[Any]) -> None:
         if len(items) != len(self._item_codecs):
@@ -610,6 +639,12 @@ class UnionCodec(TypeCodec):
 
     def _select_member(self, plain: Plain) -> TypeCodec:
         return next(member for member in self._members if member.accepts(plain))
+
+    def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
+        if not self.accepts(plain) or not self.accepts(previous):
+            return plain
+        member = self._select_member(plain)
+        return member.keep_unknown_fields(plain, previous) if member is self._select_member(previous) else plain
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
         member = self._member_by_class[type(value)]

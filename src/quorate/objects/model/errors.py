@@ -15,8 +15,8 @@ from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import UnsupportedOperation
 from quorate.objects.model.pydantic_json import encode_finite, encode_result
-from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
-from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
+from quorate.objects.model.reflection import NewerSchema, ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
+from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, Problem
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +42,8 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
     if isinstance(error, ObjectError):
         codes = {ObjectNotFound: "not_found", ObjectExists: "exists"}
         return Problem(codes.get(type(error), "object_error"), name, _safe_str(error), _encode_details(error))
+    if isinstance(error, NewerSchema):
+        return Problem(NEWER_SCHEMA, name, f"not executed: {error}; use a node that has the newer code")
     if isinstance(error, TooLarge | CounterOverflowError):
         return Problem("too_large", name, f"{label}: {error}")
     if isinstance(error, UnsupportedOperation):

@@ -15,6 +15,7 @@ from quorate.objects.model.base import ObjectBase, is_transaction, public_base
 from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
+from quorate.objects.model.schema import describe_code
 from quorate.objects.protocol.messages import Catalogue
 
 
@@ -56,7 +57,8 @@ class UserCode:
         )
         eventual = tuple(name for name, object_type in self.object_types.items() if object_type.is_eventual)
         openapi = build_openapi(title, self.object_types, public)
-        self.catalogue = Catalogue(digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual)
+        self.schema = describe_code(self.object_types, self.transactions)
+        self.catalogue = Catalogue(digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json())
 
     def _add_type(self, object_type: ObjectType[Any]) -> None:
         existing = self.object_types.setdefault(object_type.name, object_type)

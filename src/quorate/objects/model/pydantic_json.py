@@ -26,6 +26,7 @@ import msgspec
 from quorate.common.serialization.models import (
     annotate,
     derives_from,
+    input_path,
     is_from_pydantic,
     is_model,
     map_arguments,
@@ -373,9 +374,7 @@ def _input_fields(instance: Any, omit_unset: bool) -> dict[str, Any]:
         is_constant = get_origin(info.annotation) is Literal and len(get_args(info.annotation)) == 1
         if omit_unset and name not in instance.model_fields_set and value == default and not is_constant:
             continue
-        alias = info.validation_alias if instance.model_config.get("validate_by_alias", True) else None
-        alias = getattr(alias, "choices", [alias])[0] or name
-        *parents, key = getattr(alias, "path", [alias])
+        *parents, key = input_path(type(instance), name)
         target = fields
         for parent in parents:
             target = target.setdefault(parent, {})

@@ -2,7 +2,7 @@
 
 An `ObjectType` describes one subclass of `quorate.Object`, and a `RemoteFunction` describes one method or transaction.
 Both reject definitions that are valid Python but would lose state or could not be called over HTTP. States are stored
-as deterministic MessagePack together with the class version, and callers see them as JSON.
+as deterministic MessagePack together with a schema number and the class version, and callers see them as JSON.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from math import inf
 from types import FunctionType, NoneType
@@ -25,11 +26,12 @@ from quorate.common.serialization.json_members import MemberChecker
 from quorate.common.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.schema import resolve_hints
-from quorate.common.serialization.type_codecs import SerializationError, decode_marker
+from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
 from quorate.crdt.datatypes import CRDT, is_crdt
 from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import OWNER_ATTR, RESERVED_NAMES, ObjectBase, init_metadata, public_base, to_url_name
 from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
+from quorate.objects.protocol.schema_parts import NO_SCHEMA
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
@@ -57,9 +59,34 @@ class SchemaMismatchError(Exception):
         """The part that callers may see. The detail can contain exception text and stored values."""
 
 
-class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored form of an object: the class version and the encoded fields."""
+class NewerSchema(BaseException):
+    """Abandons work that meets data of a later schema, or that could only write data of a retired one."""
 
+
+class StateFormats:
+    """The encodings of one class's states. Without registered schemas there is only one, which has every field."""
+
+    def __init__(self, codec: AttributesCodec) -> None:
+        self._codec = codec
+
+    @cached_property
+    def writers(self) -> Sequence[tuple[int, AttributesCodec]]:
+        """The number and the codec of each schema in which a state may be written, oldest first."""
+        return [(NO_SCHEMA, self._codec)]
+
+    def reader(self, number: int) -> AttributesCodec:
+        """Return the codec for the states of a schema. Raises `NewerSchema`."""
+        return self._codec
+
+    def add_omitted_fields(self, number: int, state: PlainState) -> None:
+        """Complete a state of an older class version with the fields that this version gained after that schema."""
+
+
+class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored form of an object: the schema number, the class version and the encoded fields."""
+
+    schema: int
+    """Comes first, where `schema_parts.state_part` finds it."""
     version: int
     fields: msgspec.Raw
     shared: Sequence[int] = ()
@@ -184,9 +211,11 @@ class ObjectType(Generic[O]):
                     f"{cls.__name__}.{name} is a CRDT, which only a quorate.EventualObject can have: change the base "
                     "class, or use a plain type"
                 )
-        self._codec = AttributesCodec(self.hints, f"{cls.__name__}.")
-        self.declaration = f"{self.version} {self._codec.schema_text}"
-        self.has_mutable_fields = not self._codec.is_immutable
+        codec = AttributesCodec(self.hints, f"{cls.__name__}.")
+        self.formats = StateFormats(codec)
+        self.declaration = f"{self.version} {codec.schema_text}"
+        self.has_mutable_fields = not codec.is_immutable
+        self.has_records = any(isinstance(cls := get_origin(hint) or hint, type) and _has_fields(cls) for hint in walk_types(self.hints.values()))
         if invalid_hint := next(filter(_has_non_json_keys, walk_types(self.hints.values())), None):
             raise TypeError(
                 f"{cls.__name__}: dict keys must be strings, numbers or dates, so {invalid_hint} is not supported"
@@ -221,12 +250,21 @@ class ObjectType(Generic[O]):
             self._private_methods[name] = RemoteFunction(method, label)
         return self._private_methods[name]
 
+    def all_methods(self) -> dict[str, RemoteFunction]:
+        """Return the public methods, and the private ones that can be the target of a task."""
+        methods = {**self.methods}
+        for name in dir(self.cls):
+            if name.startswith("_") and not name.startswith("__"):
+                with suppress(TypeError, ValueError, NameError):
+                    methods[name] = self.private_method(name)
+        return methods
+
     # --- instances ---------------------------------------------------------------------------
 
     def with_defaults(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Return `fields`, completed with defaults. Raises `TypeError` if a field is unknown or missing."""
         if fields.keys() == self.hints.keys():
-            return {**fields}
+            return {name: fields[name] for name in self.hints}
         name = self.cls.__name__
         if unknown := fields.keys() - self.hints.keys():
             raise TypeError(f"{name} has no field `{min(unknown)}`; its fields are: {', '.join(self.hints) or 'none'}")
@@ -251,14 +289,15 @@ class ObjectType(Generic[O]):
 
     # --- state -------------------------------------------------------------------------------
 
-    def encode_state(self, instance: O, stored: bytes | None = None) -> bytes:
-        """Encode the instance for storage. Equal states produce equal bytes.
+    def encode_state(self, instance: O, stored: bytes | None = None, formats: StateFormats | None = None) -> bytes:
+        """Encode the instance for storage, in the oldest of `formats` that can represent it. Equal states produce equal bytes.
 
         A result that equals `stored`, the previous state, is not searched for infinity and NaN again.
 
         Raises:
             SerializationError: A field is undeclared, or its value does not match its type.
             TooLarge: The result exceeds `MAX_STATE_BYTES`.
+            NewerSchema: All the formats that could represent the state are retired.
         """
         values = vars(instance)
         if len(values) > len(self.hints) and (undeclared := values.keys() - self.hints.keys()):
@@ -266,32 +305,43 @@ class ObjectType(Generic[O]):
             raise SerializationError(
                 f"`{name}` is not declared, so it would be lost: write `{name}: ...` in the class body"
             )
-        state, shared = self._codec.encode_for_migration(values)
-        raw = msgspec.Raw(state)
-        data = msgspec.msgpack.encode((self.version, raw, shared) if shared else (self.version, raw))
+        for number, codec in (formats or self.formats).writers:
+            try:
+                state, shared = codec.encode_for_migration(values)
+            except NotInLayout:
+                continue
+            raw = msgspec.Raw(state)
+            data = msgspec.msgpack.encode((number, self.version, raw, shared) if shared else (number, self.version, raw))
+            break
+        else:
+            raise NewerSchema(f"{self.cls.__name__} can no longer be written with the fields that it has on this node")
         if _FLOAT_MARKER in state and data != stored:
             _check_finite(state)
         if len(data) > MAX_STATE_BYTES:
             raise TooLarge(len(data))
         return data
 
-    def decode_state(self, key: str, revision: int, data: bytes) -> O:
+    def decode_state(self, key: str, revision: int, data: bytes, formats: StateFormats | None = None) -> O:
         """Decode a stored state into an instance, and upgrade it if an older version of the class wrote it.
 
         Raises:
-            SchemaMismatchError: The state was written by a newer version, or does not match the fields.
+            NewerSchema: Newer code has written the state.
+            SchemaMismatchError: The state does not match the fields.
         """
         stored = self._stored_decoder.decode(data)
         version = stored.version
         name = self.cls.__name__
         if version > self.version:
-            raise SchemaMismatchError(
-                f"{name} {key} was written by version {version} of the class, and this node has version "
-                f"{self.version}: restart the node with the newer code"
+            raise NewerSchema(
+                f"{name} {key} was written by version {version} of the class, and this node has version {self.version}"
             )
+        formats = formats or self.formats
+        codec = formats.reader(stored.schema)
         try:
-            raw = bytes(stored.fields)
-            fields = self._codec.decode(raw) if version == self.version else self._upgrade_fields(key, stored)
+            if version == self.version:
+                fields = codec.decode(bytes(stored.fields))
+            else:
+                fields = codec.decode_migrated(self._upgrade_fields(key, stored, formats))
             return self._instantiate(key, revision, self.with_defaults(fields))
         except (SerializationError, TypeError) as error:
             advice = f"upgrade() from version {version}"
@@ -300,22 +350,18 @@ class ObjectType(Generic[O]):
             summary = f"{name} {key} was stored with different fields"
             raise SchemaMismatchError(summary, f"{error}; {advice} must convert them") from error
 
-    def _upgrade_fields(self, key: str, stored: _StoredObject) -> dict[str, Any]:
-        """Run the class's `upgrade` hook on the plain fields of an older version, and return the decoded fields.
-
-        Raises:
-            SchemaMismatchError: The hook failed.
-            SerializationError: The upgraded fields do not match the declared types.
-        """
+    def _upgrade_fields(self, key: str, stored: _StoredObject, formats: StateFormats) -> PlainState:
+        """Run the class's `upgrade` hook on the plain fields of an older version. Raises `SchemaMismatchError`."""
         summary = f"{self.cls.__name__} {key} could not be upgraded from version {stored.version}"
         try:
             state = PlainState(bytes(stored.fields), stored.shared)
+            formats.add_omitted_fields(stored.schema, state)
             returned = cast(Any, self.cls).upgrade(state.fields, stored.version)
             if isinstance(returned, dict) and returned is not state.fields:
                 raise TypeError("upgrade() returned a new dict, which would be ignored: change `state` in place")
         except BaseException as error:  # user code may raise anything
             raise SchemaMismatchError(summary, f"{type(error).__name__}: {error}") from error
-        return self._codec.decode_migrated(state)
+        return state
 
     # --- JSON --------------------------------------------------------------------------------
 

@@ -1,40 +1,53 @@
-"""Records the schema of a user's file, and detects changes that could make stored objects unreadable."""
+"""Describes the data that user code stores, and decides whether new code can read the data of earlier code.
+
+`quorate.objects.worker.history` reads and writes that data, and `quorate.objects.protocol.schema_parts` tells which
+schema a stored value needs.
+"""
 
 from __future__ import annotations
 
 import ast
 import dataclasses
-import enum
+import hashlib
+import inspect
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Final, get_origin
+from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.models import is_model, stored_type
-from quorate.common.serialization.schema import resolve_hints
-from quorate.common.serialization.struct_codecs import fields_of
-from quorate.crdt.values import format_type
+from quorate.common.serialization.layout import ROOT, Change, Comparison, Difference, Field, Layout, Presence
+from quorate.common.serialization.layout_builder import (
+    VARYING_CALLS,
+    DeclaredField,
+    JsonLayoutBuilder,
+    LayoutBuilder,
+    declared_field,
+)
+from quorate.objects.model.base import ObjectBase
 from quorate.objects.model.deferred_calls import build_path
-from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import walk_types
+from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
+from quorate.objects.model.reflection import ObjectType, RemoteFunction, function_type_hints, object_type_of
+from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
 
 _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
 
 
 class StateSchema(msgspec.Struct, frozen=True):
-    """The version and field types of one replicated object class, recorded to detect incompatible code changes."""
+    """The version and the fields of one object class."""
 
-    name: str
+    layout: Layout
     version: int
     """The class version, or 0 for an eventually consistent class, which has none."""
-    fields: dict[str, str]
-    """Maps each field name to its type. Fields of nested classes have qualified names, such as `Stay.nights`."""
-    with_default: tuple[str, ...] = ()
     has_upgrade: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.layout.name
 
     @property
     def is_eventual(self) -> bool:
@@ -42,28 +55,25 @@ class StateSchema(msgspec.Struct, frozen=True):
 
 
 class Schema(msgspec.Struct, frozen=True):
-    """The object classes and transactions of a user's file, recorded to detect incompatible code changes."""
+    """The structure of everything that one release of the user's code can store."""
 
     digest: str
+    """A hash of the structure. It ignores the bodies of functions, and the values of defaults, which are recorded when
+    the schema is first registered.
+    """
     classes: dict[str, StateSchema]
+    functions: dict[str, Layout]
+    """The parameters of each public or private method and transaction, by `SchemaPart.name`."""
+    results: dict[str, Layout]
+    """Their return types. A retry receives its cached result unchanged, so these never constrain later code."""
     transactions: tuple[str, ...]
+    """The names of the public transactions."""
     example: tuple[str, str] | None = None
     """The path and JSON body of a valid sample call, if one can be generated."""
 
-    def with_removed_classes(self, old: Schema) -> Schema:
-        """Return this schema plus the classes that only `old` has.
-
-        The objects of a removed class remain in the store, and the class may be added again later. The same
-        holds for the removed fields of an eventually consistent class, so those are included too.
-        """
-        classes = {**old.classes, **self.classes}
-        for name, previous in old.classes.items():
-            if previous.is_eventual:
-                fields = {**previous.fields, **classes[name].fields}
-                removed = [field for field in previous.with_default if field not in classes[name].fields]
-                with_default = (*classes[name].with_default, *removed)
-                classes[name] = msgspec.structs.replace(classes[name], fields=fields, with_default=with_default)
-        return msgspec.structs.replace(self, classes=classes)
+    def has_function(self, type_name: str, name: str) -> bool:
+        """Return whether the code has this method, or this transaction if `type_name` is empty."""
+        return function_part_name(type_name, name) in self.functions
 
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -74,119 +84,103 @@ def parse_schema(text: str) -> Schema:
     return msgspec.json.decode(text, type=Schema)
 
 
-def schema_of(code: UserCode) -> Schema:
-    """Return the schema of the loaded code."""
-    classes = {}
-    for name, object_type in code.object_types.items():
-        # The type of an eventually consistent field can never change, so its text must survive harmless edits.
-        describe = format_type if object_type.is_eventual else _format_type
-        types, with_default = (
-            {field: describe(hint) for field, hint in object_type.hints.items()},
-            [*object_type.defaults],
-        )
-        for nested_fields in _nested_fields(object_type.hints.values(), object_type.is_eventual):
-            for field, type_, has_default in nested_fields:
-                types[field] = type_
-                with_default += [field] * has_default
-        classes[name] = StateSchema(
-            object_type.cls.__name__,
+# --- describing code ----------------------------------------------------------------------------
+
+
+def describe_code(object_types: Mapping[str, ObjectType[Any]], transactions: Mapping[str, RemoteFunction]) -> Schema:
+    """Return the schema of these classes and transactions."""
+    classes = {
+        name: StateSchema(
+            describe_state(object_type).layout,
             0 if object_type.is_eventual else object_type.version,
-            types,
-            tuple(with_default),
-            "upgrade" in _user_defined_names(object_type.cls),
+            any("upgrade" in vars(base) for base in object_type.cls.__mro__ if base is not Object),
         )
-    return Schema(code.catalogue.digest, classes, code.catalogue.transactions, next(_example_calls(code), None))
+        for name, object_type in object_types.items()
+    }
+    labeled = {function_part_name("", name): (name, function) for name, function in transactions.items()}
+    for type_name, object_type in object_types.items():
+        for name, method in object_type.all_methods().items():
+            labeled[function_part_name(type_name, name)] = f"{object_type.cls.__name__}.{name}", method
+    functions, results = {}, {}
+    for part, (label, function) in labeled.items():
+        hints = function_type_hints(function.run, label)
+        parameters = [
+            declared_field(name, hints[name], dataclasses.MISSING if item.default is item.empty else item.default)
+            for name, item in [*inspect.signature(function.run).parameters.items()][1:]
+        ]
+        functions[part] = _describe_json(label, parameters)
+        results[part] = _describe_json(label, [DeclaredField("result", hints.get("return", Any), "result")])
+    structure = (
+        # Values in CRDTs are read with the defaults in the code, so a change of one must be checked.
+        {
+            name: state
+            if state.is_eventual
+            else msgspec.structs.replace(state, layout=state.layout.without_default_values())
+            for name, state in classes.items()
+        },
+        {part: (functions[part].without_default_values(), results[part].without_default_values()) for part in labeled},
+    )
+    digest = hashlib.sha256(msgspec.json.encode(structure, order="sorted")).hexdigest()
+    public = tuple(name for name in transactions if not name.startswith("_"))
+    return Schema(digest, classes, functions, results, public, next(_example_calls(object_types), None))
 
 
-def _user_defined_names(cls: type) -> set[str]:
-    """Return the attribute names that the class and its bases define, excluding those of `Object` itself."""
-    return {name for base in cls.__mro__ if base not in Object.__mro__ for name in vars(base)}
+def describe_state(object_type: ObjectType[Any]) -> LayoutBuilder:
+    """Return the builder that holds the layout of a class's state."""
+    return LayoutBuilder(object_type.cls.__name__, _state_fields(object_type))
 
 
-def _format_type(hint: Any) -> str:
-    hint = stored_type(hint)
-    return hint.__name__ if isinstance(hint, type) else str(hint)
+def _state_fields(object_type: ObjectType[Any]) -> list[DeclaredField]:
+    varying = _fields_computed_at_import(object_type.cls) if any(object_type.defaults.values()) else set()
+    return [
+        DeclaredField(name, hint, name, Presence.VARYING_DEFAULT)
+        if name in varying
+        else declared_field(name, hint, object_type.defaults.get(name, dataclasses.MISSING))
+        for name, hint in object_type.hints.items()
+    ]
 
 
-def _is_same_type(old: str, new: str) -> bool:
-    """Compare two recorded types, ignoring how unions are spelled.
-
-    Python 3.14 prints `typing.Optional[int]` as `int | None`, and upgrading Python must not look like a code change.
-    """
-    if old == new:
-        return True
+def _fields_computed_at_import(cls: type) -> set[str]:
+    """Return the fields whose default is written like `created: datetime = datetime.now()`, if the source is known."""
     try:
-        # Quote representations such as `<Unit.KG: 1>` in `Annotated`, which are not expressions.
-        trees = [ast.parse(re.sub(r"<[^<>]*>", lambda match: repr(match[0]), text), mode="eval") for text in (old, new)]
-    except SyntaxError:
-        return False
-    return _union_members(trees[0].body) == _union_members(trees[1].body)
+        [definition] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
+    except (OSError, TypeError, SyntaxError, ValueError):
+        return set()
+    return {
+        ast.unparse(statement.target)
+        for statement in getattr(definition, "body", ())
+        if isinstance(statement, ast.AnnAssign) and statement.value is not None
+        for call in ast.walk(statement.value)
+        if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
+        if ast.unparse(call.func).rpartition(".")[2] in VARYING_CALLS
+    }
 
 
-def _union_members(node: ast.expr) -> list[str]:
-    """Return a canonical text for each member of a union, with `None` last. Any other type has one member."""
-    match node:
-        case ast.BinOp(left, ast.BitOr(), right):
-            members = _union_members(left) + _union_members(right)
-        case ast.Subscript(generic, inner):
-            name = ast.unparse(generic)
-            arguments = [*map(_union_members, inner.elts if isinstance(inner, ast.Tuple) else [inner])]
-            if name not in ("typing.Optional", "typing.Union"):
-                return [f"{name}[{', '.join(map(' | '.join, arguments))}]"]
-            members = [member for argument in arguments for member in argument] + ["None"] * (name == "typing.Optional")
-        case ast.Name("NoneType"):
-            members = ["None"]
-        case _:
-            members = [ast.unparse(node)]
-    return sorted(members, key=lambda member: member == "None")
+class _CallLayoutBuilder(JsonLayoutBuilder):
+    """Builds the layout of arguments and results, which may also contain objects."""
+
+    def _declared_fields(self, cls: type, hint: Any) -> list[DeclaredField] | None:
+        try:
+            if issubclass(cls, ObjectBase):
+                return _state_fields(object_type_of(cls))
+            return super()._declared_fields(cls, hint)
+        except TypeError:
+            return None  # a helper method may use a class that no call could contain
 
 
-def _nested_fields(hints: Iterable[Any], is_eventual: bool) -> Iterator[list[tuple[str, str, bool]]]:
-    """Yield the fields of each record class and enum in these types, as (qualified name, type, has default)."""
-    for cls in {get_origin(hint) or hint: None for hint in walk_types(hints)}:
-        if not isinstance(cls, type):
-            continue
-        name = cls.__qualname__
-        if issubclass(cls, enum.Enum):
-            yield [(f"{name}.{member.name}", repr(member.value), True) for member in cls]
-        elif is_eventual:
-            yield [*_stored_fields(cls)]
-        elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or is_model(cls):
-            field_hints = resolve_hints(cls, name)
-            yield [
-                (f"{name}.{field.name}", _format_type(field_hints[field.name]), _has_default(field))
-                for field in fields_of(cls)
-            ]
+def _describe_json(label: str, fields: list[DeclaredField]) -> Layout:
+    return _CallLayoutBuilder(label, fields, _encode_default).layout
 
 
-def _stored_fields(cls: type) -> Iterator[tuple[str, str, bool]]:
-    """Yield the fields of a value in a CRDT, with every detail of their encoding, which no migration could change."""
-    name = cls.__qualname__
-    if issubclass(cls, tuple) and hasattr(cls, "_fields"):
-        hints = resolve_hints(cls, name)
-        for position, field_name in enumerate(cls._fields):  # a named tuple is decoded without its defaults
-            yield f"{name}.{field_name}", f"{format_type(hints[field_name])} at position {position}", False
-    elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct):
-        hints, config = resolve_hints(cls, name), getattr(cls, "__struct_config__", None)
-        if config is not None and config.tag is not None:
-            yield f"{name}.<tag>", f"{config.tag_field}={config.tag!r}", False
-        for position, field in enumerate(fields_of(cls)):
-            type_ = format_type(hints[field.name])
-            if config is not None and config.array_like:
-                type_ += f" at position {position}"
-            elif config is not None and field.encode_name != field.name:
-                type_ += f" named {field.encode_name}"
-            yield f"{name}.{field.name}", type_, _has_default(field)
+def _encode_default(value: Any) -> bytes:
+    if has_hidden_values(value):
+        raise ValueError("a recorded default may be copied into a task, whose listing would reveal the secret")
+    return encode_finite(value, encode_input)
 
 
-def _has_default(field: Any) -> bool:
-    missing = (dataclasses.MISSING, msgspec.NODEFAULT)
-    return field.default not in missing or field.default_factory not in missing
-
-
-def _example_calls(code: UserCode) -> Iterator[tuple[str, str]]:
+def _example_calls(object_types: Mapping[str, ObjectType[Any]]) -> Iterator[tuple[str, str]]:
     """Yield a sample path and JSON body for each method whose required parameters have simple types."""
-    for name, object_type in code.object_types.items():
+    for name, object_type in object_types.items():
         for method, function in object_type.methods.items():
             required = [field for field in msgspec.structs.fields(function.arguments_struct) if field.required]
             if object_type.has_defaults and all(field.type in _SAMPLE_VALUES for field in required):
@@ -194,105 +188,177 @@ def _example_calls(code: UserCode) -> Iterator[tuple[str, str]]:
                 yield build_path(name, "first", method), json.dumps(arguments)
 
 
-def incompatible_changes(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
-    """Yield each class whose stored objects may not match the new schema, with a message that explains the fix."""
-    for type_name, current in new.classes.items():
-        previous = old.classes.get(type_name)
-        if previous is not None and (previous.is_eventual or current.is_eventual):
-            if message := _eventual_incompatibility(previous, current):
-                yield type_name, message
-            continue
-        if previous is None or (current.version > previous.version and current.has_upgrade):
-            continue
-        if current.version < previous.version:
-            yield (
-                type_name,
-                (
-                    f"\n  {current.name} has version {current.version} in this file, but version {previous.version} "
-                    "has already been served and may have written objects. Serve the newer code."
-                ),
-            )
-        elif differences := [*_differences(previous, current)]:
-            yield (
-                type_name,
-                "\n".join(
-                    [
-                        f"\n  The fields of {current.name} have changed, and "
-                        + ("it has no upgrade():" if current.version > previous.version else "its version has not:"),
-                        *(f"    {difference}" for difference in differences),
-                        "  Define how to convert the stored objects:",
-                        f"    class {current.name}(quorate.Object, "
-                        f"version={max(current.version, previous.version + 1)}):",
-                        "        @classmethod",
-                        "        def upgrade(cls, state: dict[str, object], version: int) -> None:",
-                        f"            ...  # change `state`, the fields of version {previous.version}\n",
-                    ]
-                ),
-            )
+# --- comparing schemas --------------------------------------------------------------------------
 
 
-def has_type_changes(old: StateSchema, new: StateSchema) -> bool:
-    """Return whether a field or an enum member has another type or value within the same class version.
+@dataclasses.dataclass(frozen=True)
+class Incompatibility:
+    """A part of a registered schema whose data new code could not read."""
 
-    Stored objects could then decode to other values. Rolling back a release never causes such a change, because the
-    release passed the same check when it was deployed. For an eventually consistent class, every incompatible change
-    counts, because other replicas may have objects that this node has not received yet.
+    part: SchemaPart
+    message: str
+    """Indented lines that say what has changed, and how to fix it."""
+    can_retire: bool = True
+    """Whether the new code is acceptable if the part has no data. That is never known for an eventually consistent
+    class, whose replicas may be unreachable.
     """
-    if old.is_eventual or new.is_eventual:
-        return bool(_eventual_incompatibility(old, new))
-    return old.version == new.version and any(
-        not _is_same_type(old_type, new.fields.get(name, old_type)) for name, old_type in old.fields.items()
-    )
 
 
-def _eventual_incompatibility(old: StateSchema, new: StateSchema) -> str:
-    """Return why a class that is or was eventually consistent cannot change in this way, or an empty string."""
-    if old.is_eventual != new.is_eventual:
-        before, after = ("EventualObject", "Object") if old.is_eventual else ("Object", "EventualObject")
-        return (
-            f"\n  {new.name} has changed from a quorate.{before} to a quorate.{after}, which would hide its stored "
-            "objects.\n  Give the new class another name, and copy the objects with a client.\n"
-        )
-    # The class's own fields may come and go, and so may the nested classes that they use.
-    old_classes, new_classes = ({name.rpartition(".")[0] for name in schema.fields} - {""} for schema in (old, new))
-    compared = [
-        msgspec.structs.replace(
-            schema,
-            fields={
-                name: type_
-                for name, type_ in schema.fields.items()
-                if (name in old.fields and name in new.fields) or name.rpartition(".")[0] in old_classes & new_classes
-            },
-        )
-        for schema in (old, new)
+def incompatible_changes(registered: Sequence[Schema], new: Schema) -> list[Incompatibility]:
+    """Return the parts of the registered schemas whose data `new` could not read, newest first.
+
+    Args:
+        registered: All schemas in the order of registration, including those with retired parts.
+        new: The schema to check. For a rollback, it is one of `registered`.
+    """
+    found = []
+    for number, old in reversed([*enumerate(registered, 1)]):
+        is_rollback = any(earlier.digest == new.digest for earlier in registered[: number - 1])
+        for name, before in old.classes.items():
+            after = new.classes.get(name)
+            if before.is_eventual:
+                history = [schema.classes[name].layout for schema in registered if name in schema.classes]
+                message = _eventual_incompatibility(before, after, history)
+            else:
+                message = _state_incompatibility(before, after, is_rollback)
+            if message:
+                found.append(Incompatibility(SchemaPart(number, name), message, not before.is_eventual))
+        for name, layout in old.functions.items():
+            state = old.classes.get(name.partition("/")[0])
+            can_be_scheduled = state is None or not state.is_eventual
+            if can_be_scheduled and (message := _task_incompatibility(layout, new.functions.get(name))):
+                found.append(Incompatibility(SchemaPart(number, name), message))
+    return found
+
+
+def state_differences(old: StateSchema, new: StateSchema) -> list[Difference]:
+    """Return the changes to the fields of a strongly consistent class. Defaults are recorded, so they may change."""
+    differences = Comparison(old.layout, new.layout, is_json=False).differences
+    return [item for item in differences if item.change not in (Change.LOST_DEFAULT, Change.CHANGED_DEFAULT)]
+
+
+def argument_differences(old: Layout, comparison: Comparison) -> list[Difference]:
+    """Return the changes that keep a function from running a task that was scheduled with the parameters `old`."""
+    return [
+        item
+        for item in comparison.differences
+        if item.change is not Change.CHANGED_DEFAULT
+        and (item.change is not Change.LOST_DEFAULT or old.records[item.record].fields[item.field].default is None)
     ]
-    differences = [f"    {difference}\n" for difference in _differences(*compared)]
-    differences += [
-        f"    {name} has lost its default, which older values may need\n"
-        for name in old.with_default
-        if name in new.fields and name not in new.with_default
-    ]
+
+
+def _paragraph(problem: str, differences: Sequence[Difference], *advice: str) -> str:
+    return "".join(f"\n  {line}" for line in (problem, *(f"  {item.description}" for item in differences), *advice)) + "\n"
+
+
+def _state_incompatibility(old: StateSchema, new: StateSchema | None, is_rollback: bool) -> str:
+    """Return why the objects of a strongly consistent class could not be read, or an empty string."""
+    if new is None:
+        advice = "Keep the class, or delete its objects before you remove it."
+        return _paragraph(f"The class {old.name} was removed, but objects of it are stored.", (), advice)
+    if new.is_eventual:
+        return _changed_base(new, "Object", "EventualObject")
+    rollback_advice = "To roll back, deploy the older logic with the newer fields and version."
+    if new.version < old.version:
+        problem = f"{new.name} has version {new.version} in this code, but version {old.version} has written objects."
+        return _paragraph(problem, (), rollback_advice)
+    differences = state_differences(old, new)
+    if new.version > old.version:
+        # A new version confirms that a changed type accepts the old values, as `float` does those of `int`.
+        differences = [] if new.has_upgrade else [item for item in differences if item.change is not Change.RETYPED]
     if not differences:
         return ""
-    return (
-        f"\n  The field types of {new.name} have changed, and an EventualObject has no migrations:\n"
-        f"{''.join(differences)}  Keep the old types, and add a field or a class with a new name for the new type.\n"
+    if is_rollback:
+        return _paragraph(f"Newer code has written objects of {new.name} with other fields:", differences, rollback_advice)
+    if all(item.change is Change.ADDED_WITH_VARYING_DEFAULT for item in differences):
+        return _paragraph(f"Stored objects of {new.name} must read the same on every node, but:", differences)
+    return _paragraph(
+        f"The fields of {new.name} have changed, and "
+        + ("it has no upgrade():" if new.version > old.version else "its version has not:"),
+        differences,
+        "Define how to convert the stored objects:",
+        f"  class {new.name}(quorate.Object, version={max(new.version, old.version + 1)}):",
+        "      @classmethod",
+        "      def upgrade(cls, state: dict[str, object], version: int) -> None:",
+        f"          ...  # change `state`, the fields of version {old.version}",
     )
 
 
-def _differences(old: StateSchema, new: StateSchema) -> Iterator[str]:
-    """Yield a description of each incompatible field change.
+def _changed_base(new: StateSchema, before: str, after: str) -> str:
+    return _paragraph(
+        f"{new.name} has changed from a quorate.{before} to a quorate.{after}, which would hide its stored objects.",
+        (),
+        "Give the new class another name, and copy the objects with a client.",
+    )
 
-    A type change is accepted if the version was increased, because it may be harmless, such as `int` to `float`.
-    """
-    old_fields = old.fields
-    for name, type_ in old_fields.items():
-        if name not in new.fields:
-            yield f"{name}: {type_} was removed"
-        elif new.version == old.version and not _is_same_type(type_, new.fields[name]):
-            yield f"{name} changed from {type_} to {new.fields[name]}"
-    known_classes = {"", *(name.rpartition(".")[0] for name in old_fields)}
-    for name, type_ in new.fields.items():
-        # A nested class that the old schema did not use has no stored instances.
-        if name not in old_fields and name not in new.with_default and name.rpartition(".")[0] in known_classes:
-            yield f"{name}: {type_} is new and has no default"
+
+def _eventual_incompatibility(old: StateSchema, new: StateSchema | None, history: Sequence[Layout]) -> str:
+    """Return why an eventually consistent class cannot change in this way, or an empty string."""
+    if new is None:
+        return ""
+    if not new.is_eventual:
+        return _changed_base(new, "EventualObject", "Object")
+
+    def is_harmless(item: Difference) -> bool:
+        if item.record == ROOT:  # the class's own fields may come and go
+            return item.change is not Change.RETYPED
+        records = [layout.records[item.record] for layout in history if item.record in layout.records]
+        was_added = item.field in old.layout.records[item.record].fields and item.field not in records[0].fields
+        if item.change is Change.REMOVED:  # a rollback: the code keeps the fields that it does not know
+            return was_added
+        return item.change is Change.CHANGED_DEFAULT and not was_added
+
+    differences = [item for item in Comparison(old.layout, new.layout, is_json=False).differences if not is_harmless(item)]
+    if not differences:
+        return ""
+    return _paragraph(
+        f"The field types of {new.name} have changed, and an EventualObject has no migrations:",
+        differences,
+        "Keep the old types, and add a field or a class with a new name for the new type.",
+    )
+
+
+def _task_incompatibility(old: Layout, new: Layout | None) -> str:
+    """Return why the tasks that call a function could not run, or an empty string."""
+    if new is None:
+        differences, problem = [], "which was removed."
+    else:
+        differences = argument_differences(old, Comparison(old, new, is_json=True))
+        problem = "whose parameters have changed:"
+        if not differences:
+            return ""
+    return _paragraph(
+        f"Pending tasks or dead letters call {old.name}, {problem}",
+        differences,
+        "Keep it with the old parameters" + (":" if new is None else ", and give the new function another name:"),
+        *(f"  {line}" for line in _old_definition(old, any(item.record != ROOT for item in differences))),
+        "Remove it when `quorate task list` shows no task that calls it, or cancel those tasks first.",
+    )
+
+
+def _old_definition(layout: Layout, with_classes: bool) -> Iterator[str]:
+    """Yield the source code of a function that accepts the arguments of `layout`."""
+    renamed = {name: "Old" + re.sub(r"\W", "", name) for name in layout.records if with_classes and name != ROOT}
+
+    def declare(name: str, field: Field) -> str:
+        type_ = re.sub(r"[\w.]+", lambda match: renamed.get(match[0], match[0]), str(field.type))
+        default = json.loads(field.default or "[]")
+        return f"{name}: {type_}" + ("" if isinstance(default, list | dict) else f" = {default!r}")
+
+    for name, new_name in renamed.items():
+        record = layout.records[name]
+        if record.members:
+            yield f"class {new_name}(enum.Enum):"
+        elif record.tracks_unset:
+            yield f"class {new_name}(pydantic.BaseModel):"
+        else:
+            yield from ("@dataclasses.dataclass(kw_only=True)", f"class {new_name}:")
+        yield from (f"    {member} = {json.loads(value)!r}" for member, value in record.members.items())
+        yield from (f"    {declare(*item)}" for item in record.fields.items())
+    owner, _, name = layout.name.rpartition(".")
+    parameters = "".join(f", {declare(*item)}" for item in layout.records[ROOT].fields.items())
+    if owner:
+        yield f"def {name}(self{parameters}) -> None:"
+    else:
+        yield from ("@quorate.transaction", f"async def {name}(t: quorate.Transaction{parameters}) -> None:")
+    yield "    ...  # convert the arguments, and call the new code"

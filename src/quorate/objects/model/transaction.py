@@ -20,7 +20,7 @@ from quorate.objects.model.base import (
 )
 from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import ObjectType, object_type_of
+from quorate.objects.model.reflection import NewerSchema, ObjectType, StateFormats, object_type_of
 from quorate.objects.protocol.messages import ObjectName, ObjectState, ObjectWrite
 
 P = ParamSpec("P")
@@ -90,8 +90,10 @@ class Transaction:
         ```
     """
 
-    def __init__(self, read: ObjectReader, new_key: Callable[[], str], pending_revision: PendingRevision) -> None:
+    def __init__(self, read: ObjectReader, new_key: Callable[[], str], pending_revision: PendingRevision, formats: Callable[[ObjectType[Any]], StateFormats]) -> None:
         self._pending_revision = pending_revision
+        self._formats = formats
+        self._newer_schema: NewerSchema | None = None
         self._read = read
         self._new_key = new_key
         self._tracked: dict[ObjectName, _TrackedObject] = {}
@@ -130,7 +132,11 @@ class Transaction:
             if not tracked.object_type.has_defaults:
                 raise ObjectNotFound(f"{cls.__name__} {key}")
             tracked.instance = tracked.object_type.create_default(key)
-            tracked.default_state = tracked.object_type.encode_state(tracked.instance)
+            try:
+                tracked.default_state = tracked.encode(tracked.instance)
+            except NewerSchema as error:
+                self._newer_schema = error
+                raise
         return cast("O", tracked.instance)
 
     async def create(self, cls: type[O], /, key: str = "", **fields: Any) -> O:
@@ -229,8 +235,17 @@ class Transaction:
         if name not in self._tracked:
             state = await self._read(name)
             # Another asyncio task of this transaction may have loaded the same object in the meantime.
-            self._tracked.setdefault(name, _TrackedObject(object_type, name, state, self._pending_revision))
+            try:
+                tracked = _TrackedObject(object_type, self._formats(object_type), name, state, self._pending_revision)
+            except NewerSchema as error:
+                self._newer_schema = error
+                raise
+            self._tracked.setdefault(name, tracked)
         return self._tracked[name]
+
+    def newer_schema(self) -> NewerSchema | None:
+        """Return the `NewerSchema` that the function has met and may have caught. The worker calls this, not user code."""
+        return self._newer_schema
 
     def collect_writes(self) -> tuple[ObjectWrite, ...]:
         """Return a write for each object that was changed, created or deleted. The worker calls this, not user code.
@@ -241,7 +256,7 @@ class Transaction:
         writes = []
         for tracked in self._tracked.values():
             instance = tracked.instance
-            data = None if instance is None else tracked.object_type.encode_state(instance, tracked.baseline_state)
+            data = None if instance is None else tracked.encode(instance, tracked.baseline_state)
             if data == tracked.default_state:
                 data = None
             if data != tracked.baseline_state or tracked.was_deleted:
@@ -261,24 +276,28 @@ class _TrackedObject:
     """An object that a transaction has accessed, with the original state that is needed to detect changes."""
 
     def __init__(
-        self, object_type: ObjectType[Any], name: ObjectName, state: ObjectState, pending_revision: PendingRevision
+        self, object_type: ObjectType[Any], formats: StateFormats, name: ObjectName, state: ObjectState, pending_revision: PendingRevision
     ) -> None:
         self.object_type = object_type
+        self._formats = formats
         self.name = name
         self.stored_state = state.state
         self.exists = state.state is not None
         self.was_deleted = False
         self.instance = (
-            None if state.state is None else object_type.decode_state(name.key, state.revision or 0, state.state)
+            None if state.state is None else object_type.decode_state(name.key, state.revision or 0, state.state, formats)
         )
         if self.instance is not None and state.revision is None:
             self.instance._revision = pending_revision
-        self.baseline_state = None if self.instance is None else object_type.encode_state(self.instance, state.state)
+        self.baseline_state = None if self.instance is None else self.encode(self.instance, state.state)
         """The object is written only if its state differs from this. It is re-encoded, so that an upgrade alone is not
         a change.
         """
         self.default_state: bytes | None = None
         """The encoded defaults that `get` returned for a missing object. Reading them does not create the object."""
+
+    def encode(self, instance: Object, stored: bytes | None = None) -> bytes:
+        return self.object_type.encode_state(instance, stored, self._formats)
 
     def take_tasks(self) -> list[PendingTask]:
         """Remove and return the tasks that the instance has scheduled, with this object as their origin."""

@@ -2,6 +2,7 @@
 
     node                                      worker
                                         <-    Catalogue                     once the code is loaded
+    SetSchemas(schemas)                 ->                                  before any work, and after each change
     CallBatch(work_id=1, state)         ->                                  calls to one object, in order
                                         <-    BatchResult(work_id=1, state)
     RunTransaction(work_id=2)           ->                                  a function over several objects
@@ -34,6 +35,8 @@ class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
     key: str
 
 
+NEWER_SCHEMA: Final = "newer_schema"
+"""The `Problem.code` for work that had no effect, because only the code of a later schema can do it."""
 UNKNOWN_TARGET: Final = "Unknown"
 """The `Problem.name` for a class, method or transaction that does not exist."""
 NO_DEDUPLICATION: Final = "NoDeduplication"
@@ -96,6 +99,8 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Within a transaction, the object that scheduled the task, or None if the transaction function itself did."""
     is_timer: bool = False
     """Whether the task was scheduled with a delay."""
+    schema: int = 0
+    """The number of the schema that describes the arguments. See `schema_parts`."""
 
     def owner(self, origin: ObjectName | None) -> ObjectName | None:
         """Return the object whose deletion cancels this task, given the object that scheduled it.
@@ -124,6 +129,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Set if this call is a task that the target object scheduled under a name, which lets the object cancel it."""
     caller: str | None = None
     """The name that the receiving node authenticated, which is empty for an anonymous client. It is None for a task."""
+    schema: int = 0
+    """The `TaskSpec.schema` of a task, or 0 for a client's call."""
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
@@ -206,6 +213,8 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """The slot into which generated keys must fall, so that creating an object involves no further shard."""
     caller: str | None = None
     """See `Call.caller`."""
+    schema: int = 0
+    """See `Call.schema`."""
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -261,6 +270,15 @@ class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Whether the outbound policy forbids the request."""
 
 
+class SetSchemas(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="SetSchemas"):
+    """Gives the worker the registered schemas, which determine how it reads and writes states and tasks."""
+
+    schemas: tuple[str, ...]
+    """The JSON of each schema, in the order of registration."""
+    retired: tuple[tuple[int, str], ...] = ()
+    """The number and name of each `SchemaPart` that must not be written."""
+
+
 class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Catalogue"):
     """Lists the classes and transactions that a worker has loaded. It is the worker's first message."""
 
@@ -274,7 +292,9 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cat
     """The (class, operation) pairs that callers may not use. The operations are "read", "list" and "delete"."""
     eventual: tuple[str, ...] = ()
     """The names in `type_names` that belong to eventually consistent classes."""
+    schema: str = ""
+    """The JSON of the code's `quorate.objects.model.schema.Schema`."""
 
 
-ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | OutboundRequest
+ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | OutboundRequest | SetSchemas
 FromWorker: TypeAlias = Catalogue | BatchResult | ReadObject | TransactionResult | OutboundResult

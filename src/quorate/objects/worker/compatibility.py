@@ -15,7 +15,7 @@ from typing import IO, Final
 import msgspec
 
 from quorate.objects.model.loader import UserCode, load
-from quorate.objects.model.reflection import SchemaMismatchError
+from quorate.objects.model.reflection import NewerSchema, SchemaMismatchError
 from quorate.objects.protocol.messages import ObjectName
 
 _LENGTH_BYTES: Final = 4
@@ -41,7 +41,7 @@ def find_unreadable(code: UserCode, objects: Iterable[tuple[ObjectName, bytes]])
         if name.type_name not in reasons:
             try:
                 code.object_types[name.type_name].decode_state(name.key, 0, state)
-            except SchemaMismatchError as error:
+            except (NewerSchema, SchemaMismatchError) as error:
                 reasons[name.type_name] = str(error)
     return reasons
 

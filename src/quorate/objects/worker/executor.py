@@ -47,7 +47,8 @@ from quorate.objects.model.errors import (
 from quorate.objects.model.eventual_object import EventualObject, EventualType
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
+from quorate.objects.model.reflection import NewerSchema, ObjectType, RemoteFunction, SchemaMismatchError, StateFormats, TooLarge
+from quorate.objects.model.schema import parse_schema
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, NO_ENTRIES, decode_entries, encode_changes
 from quorate.objects.protocol.messages import (
@@ -64,12 +65,15 @@ from quorate.objects.protocol.messages import (
     Problem,
     ReadObject,
     RunTransaction,
+    SetSchemas,
     TaskSpec,
     ToWorker,
     TransactionResult,
 )
+from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.objects.protocol.task_info import redact_url
+from quorate.objects.worker.history import SchemaHistory
 from quorate.objects.worker.outbound import OutboundError, check_host
 
 _log = logging.getLogger(__name__)
@@ -101,12 +105,20 @@ class WorkerEnvironment:
 class _CachedObject:
     """A replicated object that a worker keeps decoded between calls, together with its encoded state."""
 
-    __slots__ = ("cache_tag", "instance", "state")
+    __slots__ = ("cache_tag", "formats", "instance", "is_pristine", "state")
 
-    def __init__(self, instance: Object, state: bytes) -> None:
+    def __init__(self, instance: Object, state: bytes, formats: StateFormats) -> None:
         self.instance = instance
         self.state = state
+        self.formats = formats
         self.cache_tag = 0
+        self.is_pristine = True
+        """Whether no method has run on the instance since it was decoded."""
+
+    def decode_again(self, object_type: ObjectType[Any]) -> None:
+        """Replace the instance with the one that any other worker would decode from `state`."""
+        self.instance = object_type.decode_state(self.instance.key, 0, self.state, self.formats)
+        self.is_pristine = True
 
     def is_unchanged(self, object_type: ObjectType[Any]) -> bool:
         """Return whether the instance still matches `state`.
@@ -114,8 +126,8 @@ class _CachedObject:
         A field may hold a list that a global or another object also holds, so other calls can change it.
         """
         try:
-            return object_type.encode_state(self.instance) == self.state
-        except (TooLarge, SerializationError):
+            return object_type.encode_state(self.instance, None, self.formats) == self.state
+        except (TooLarge, SerializationError, NewerSchema):
             return False
 
 
@@ -127,6 +139,7 @@ class UserCodeExecutor:
 
     def __init__(self, code: UserCode, environment: WorkerEnvironment, send: Callable[[FromWorker], None]) -> None:
         self._code = code
+        self._history = SchemaHistory(code.schema)
         self._environment = environment
         self._send_to_node = send
         self._can_count_references = is_tested_interpreter()
@@ -164,6 +177,10 @@ class UserCodeExecutor:
                 future.set_result(message)
         elif isinstance(message, OutboundRequest):
             self._start_task(message.work_id, self._send_outbound(message))
+        elif isinstance(message, SetSchemas):
+            retired = [SchemaPart(*part) for part in message.retired]
+            self._history = SchemaHistory(self._code.schema, [*map(parse_schema, message.schemas)], retired)
+            self._cache, self._cache_bytes = {}, 0  # the cached states may be encoded differently from now on
         elif message.work_id in self._running:
             assert isinstance(message, CancelWork)
             self._running.pop(message.work_id).cancel()
@@ -208,7 +225,7 @@ class UserCodeExecutor:
             if cached is None:
                 return BatchResult(batch.work_id, (), needs_state=True)
             results = self._run_batch(object_type, batch, cached)
-        except (SchemaMismatchError, ObjectError, TooLarge, SerializationError) as error:
+        except (NewerSchema, SchemaMismatchError, ObjectError, TooLarge, SerializationError) as error:
             self._report_error(error, f"loading {object_type.cls.__name__} {batch.target.key!r}")
             return _fail_batch(batch, problem_from_exception(error, object_type.cls.__name__))
         cached.cache_tag = self._last_cache_tag = self._last_cache_tag + 1
@@ -244,6 +261,7 @@ class UserCodeExecutor:
         """Return the batch's object, removed from the cache or newly decoded, or None if the node must send its state.
 
         Raises:
+            NewerSchema: Newer code has written the state.
             SchemaMismatchError: The stored state does not match the class.
             ObjectNotFound: The object does not exist, and a field has no default.
         """
@@ -254,15 +272,16 @@ class UserCodeExecutor:
             if cached is None or cached.cache_tag != batch.cache_tag:
                 return None
             if object_type.has_mutable_fields and not cached.is_unchanged(object_type):
-                cached.instance = object_type.decode_state(batch.target.key, batch.revision, cached.state)
+                cached.decode_again(object_type)
             return cached
+        formats = self._history.formats(object_type)
         if batch.state is not None:
-            instance = object_type.decode_state(batch.target.key, batch.revision, batch.state)
+            instance = object_type.decode_state(batch.target.key, batch.revision, batch.state, formats)
         elif object_type.has_defaults:
             instance = object_type.create_default(batch.target.key)
         else:
             raise ObjectNotFound(f"{object_type.cls.__name__} {batch.target.key}")
-        return _CachedObject(instance, object_type.encode_state(instance, batch.state))
+        return _CachedObject(instance, object_type.encode_state(instance, batch.state, formats), formats)
 
     def _add_to_cache(self, target: ObjectName, cached: _CachedObject) -> None:
         self._cache[target] = cached
@@ -281,30 +300,35 @@ class UserCodeExecutor:
     ) -> CallResult | None:
         """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
         if not call.method:
+            if not cached.is_pristine and object_type.has_records:
+                # The JSON of a record depends on more than its fields, for example on which of them were assigned.
+                cached.decode_again(object_type)
             return self._read_fields(object_type, cached.instance)
         decoded = self._decode_call(object_type, call)
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
         method, args, kwargs = decoded
         cached.instance._revision = revision
+        cached.is_pristine = False
         thread_count = threading.active_count()
         reference_count = sys.getrefcount(cached.instance) if self._can_count_references else None
         previous_caller = CALLER.set(call.caller or None)
         try:
             value = method.encode_result(method.run(cached.instance, *args, **kwargs))
-            state = object_type.encode_state(cached.instance, cached.state)
-            tasks = take_pending_tasks(cached.instance)
+            state = object_type.encode_state(cached.instance, cached.state, cached.formats)
+            pending = take_pending_tasks(cached.instance)
+            tasks = self._finish_tasks(pending) if pending else ()
             if isinstance(revision, PendingRevision) and revision.was_read:
                 raise RevisionNotAssigned  # the method caught the original exception
         except BaseException as error:  # user code may raise anything, including SystemExit
             if isinstance(revision, PendingRevision) and revision.was_read:
-                cached.instance = object_type.decode_state(target.key, 0, cached.state)
+                cached.decode_again(object_type)
                 return None
             label = f"{object_type.cls.__name__}.{call.method}"
             can_free_memory = isinstance(error, MemoryError) and bool(self._cache)
             if not can_free_memory:
                 self._report_error(error, f"{label} of {target.key!r}")
-            cached.instance = object_type.decode_state(target.key, 0, cached.state)
+            cached.decode_again(object_type)
             if can_free_memory:
                 # The cached instances of other objects may have used up the memory, so drop them and retry.
                 traceback.clear_frames(error.__traceback__)
@@ -322,8 +346,8 @@ class UserCodeExecutor:
         ):
             # The method started a thread or kept a reference to its object, for example in a global. The instance could
             # now change at any time, so later calls get a fresh one.
-            cached.instance = object_type.decode_state(target.key, 0, state)
-        return CallResult(value, None, has_changed, self._assign_due_times(tasks) if tasks else ())
+            cached.decode_again(object_type)
+        return CallResult(value, None, has_changed, tasks)
 
     def _execute_eventual_batch(self, object_type: EventualType, batch: CallBatch) -> BatchResult:
         """Run calls on the entries that the batch carries. Merges change them at any time, so nothing is cached."""
@@ -385,6 +409,12 @@ class UserCodeExecutor:
         self, object_type: ObjectType[Any], call: Call
     ) -> tuple[RemoteFunction, Sequence[Any], Mapping[str, Any]] | Problem:
         """Return the call's method with its positional and keyword arguments, or the reason why it cannot run."""
+        arguments = call.arguments
+        if call.schema:
+            arguments_or_problem = self._read_task(object_type.name, call.method, call.schema, arguments)
+            if isinstance(arguments_or_problem, Problem):
+                return arguments_or_problem
+            arguments = arguments_or_problem
         method = object_type.methods.get(call.method)
         if method is None:
             try:
@@ -393,10 +423,18 @@ class UserCodeExecutor:
             except TypeError:
                 return unknown_target(f"{object_type.cls.__name__} has no method {call.method}", object_type.methods)
         try:
-            args, kwargs = method.decode_arguments(call.arguments)
+            args, kwargs = method.decode_arguments(arguments)
         except BaseException as error:
             return self._argument_problem(error, f"{object_type.cls.__name__}.{call.method}", method)
         return method, args, kwargs
+
+    def _read_task(self, type_name: str, function: str, schema: int, arguments: bytes) -> bytes | Problem:
+        """Return the arguments with which to run a task, or the reason why this code cannot run it."""
+        try:
+            return self._history.read_arguments(function_part_name(type_name, function), schema, arguments)
+        except (NewerSchema, SchemaMismatchError) as error:
+            self._report_error(error, f"reading the arguments of {function}")
+            return problem_from_exception(error, function)
 
     def _argument_problem(self, error: BaseException, label: str, function: RemoteFunction) -> Problem:
         """Return the response for arguments that did not decode.  Decoding runs user code, such as `__post_init__`."""
@@ -405,20 +443,27 @@ class UserCodeExecutor:
         self._report_error(error, f"decoding the arguments of {label}")
         return problem_from_exception(error, label)
 
-    def _assign_due_times(self, tasks: list[PendingTask]) -> tuple[TaskSpec, ...]:
-        now_ms = self._environment.now_ms()
-        return tuple(msgspec.structs.replace(task.spec, due_ms=now_ms + int(task.delay_s * 1000)) for task in tasks)
+    def _finish_tasks(self, tasks: list[PendingTask]) -> tuple[TaskSpec, ...]:
+        """Give new tasks their due times and schema numbers. Raises `NewerSchema`."""
+        now_ms, mark = self._environment.now_ms(), self._history.mark_task
+        return tuple(
+            mark(msgspec.structs.replace(task.spec, due_ms=now_ms + int(task.delay_s * 1000))) for task in tasks
+        )
 
     # --- transactions ------------------------------------------------------------------------
 
     async def _run_transaction(self, request: RunTransaction) -> None:
+        arguments = self._read_task("", request.transaction, request.schema, request.arguments) if request.schema else request.arguments
+        if isinstance(arguments, Problem):
+            self._send_to_node(TransactionResult(request.work_id, problem=arguments))
+            return
         function = self._code.transactions.get(request.transaction)
         if function is None:
             problem = unknown_target(f"there is no transaction {request.transaction}", self._code.transactions)
             self._send_to_node(TransactionResult(request.work_id, problem=problem))
             return
         try:
-            args, kwargs = function.decode_arguments(request.arguments)
+            args, kwargs = function.decode_arguments(arguments)
         except BaseException as error:
             self._send_to_node(
                 TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))
@@ -431,6 +476,7 @@ class UserCodeExecutor:
             partial(self._read_object, request.work_id, prefetched),
             partial(self._new_key, request.key_slot),
             pending_revision,
+            self._history.formats,
         )
         try:
             value = function.encode_result(await function.run(transaction, *args, **kwargs))
@@ -439,7 +485,7 @@ class UserCodeExecutor:
                 value,
                 None,
                 transaction.collect_writes(),
-                self._assign_due_times(transaction.collect_tasks()),
+                self._finish_tasks(transaction.collect_tasks()),
             )
         except GeneratorExit:
             raise  # the coroutine is being garbage collected, so there is no event loop to respond on
@@ -449,9 +495,14 @@ class UserCodeExecutor:
                 and self._running.get(request.work_id) is not asyncio.current_task()
             ):
                 raise  # the node cancelled this work
-            if not pending_revision.was_read:
+            if not pending_revision.was_read and transaction.newer_schema() is None:
                 self._report_error(error, request.transaction)
             result = TransactionResult(request.work_id, problem=problem_from_exception(error, request.transaction))
+        if (newer_schema := transaction.newer_schema()) is not None:
+            # The object that it could not decode counts as read, so this result names no unused prefetches.
+            problem = problem_from_exception(newer_schema, request.transaction)
+            self._send_to_node(TransactionResult(request.work_id, problem=problem))
+            return
         if pending_revision.was_read:
             result = TransactionResult(request.work_id, needs_revision=True)
         unused = tuple([state.target for state in request.prefetched if not transaction.has_read(state.target)])
@@ -472,12 +523,12 @@ class UserCodeExecutor:
             self._pending_reads.pop(read_key, None)
 
     def _report_error(self, error: BaseException, label: str) -> None:
-        """Log an exception from user code, unless it is an `ObjectError`, and record whether memory ran out."""
+        """Log an exception from user code, unless it is expected, and record whether memory ran out."""
         if isinstance(error, MemoryError):
             self.had_memory_error = True
             # Free the frames' local variables, because logging needs memory.
             traceback.clear_frames(error.__traceback__)
-        if not isinstance(error, ObjectError):
+        if not isinstance(error, ObjectError | NewerSchema):
             _log.error("%s failed", label, exc_info=error)
 
     def _new_key(self, slot: int | None) -> str:

@@ -24,7 +24,6 @@ from typing import Final, NoReturn, Protocol
 
 from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.objects.model.loader import LoadError, UserCode, load
-from quorate.objects.model.schema import schema_of
 from quorate.objects.protocol.messages import FromWorker, ToWorker
 from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
@@ -61,7 +60,7 @@ def main() -> None:
         _exit_now(EXIT_CANNOT_LOAD)
     if not args:
         with open(stdout_fd, "wb") as output:
-            output.write(schema_of(code).to_json().encode())
+            output.write(code.catalogue.schema.encode())
         _exit_now(0)
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         try:

@@ -18,7 +18,6 @@ from quorate.cli.common.errors import CliError
 from quorate.cli.main import main
 from quorate.cli.run.serve import _check_schema_compatibility
 from quorate.objects.model.loader import UserCode
-from quorate.objects.model.schema import schema_of
 
 
 @pytest.fixture
@@ -40,21 +39,17 @@ def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
 
 
 def test_removed_class_is_checked_for_compatibility_when_it_returns(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path
 ) -> None:
     def check(name: str, field: str, **attributes: Any) -> None:
         body = {"__annotations__": {field: int}, field: 0, **attributes}
         object_class = types.new_class(
             name, (quorate.Object,), {"version": 2 if attributes else 1}, lambda namespace: namespace.update(body)
         )
-        _check_schema_compatibility(Path("shop.py"), tmp_path, schema_of(UserCode([object_class])), "")
+        _check_schema_compatibility(Path("shop.py"), tmp_path, UserCode([object_class]).schema, "")
 
     check("Stock", "items")
     check("Shelf", "items")
-    assert (
-        capsys.readouterr().err
-        == "shop.py no longer defines Stock: the stored objects are kept but cannot be accessed.\n"
-    )
     with pytest.raises(CliError, match="The fields of Stock have changed, and its version has not"):
         check("Stock", "count")
     with pytest.raises(CliError, match=r"The fields of Stock have changed, and it has no upgrade\(\)"):
@@ -102,7 +97,7 @@ def test_release_can_be_rolled_back_until_it_changes_an_object(tmp_path: Path, r
         file.write_text(source)
         namespace: dict[str, Any] = {}
         exec(source, namespace)
-        _check_schema_compatibility(file, data, schema_of(UserCode([namespace["Stock"]])), "")
+        _check_schema_compatibility(file, data, UserCode([namespace["Stock"]]).schema, "")
         with (
             quorate.Server(node_directory(data, 0) / "data", objects=[namespace["Stock"]]) as server,
             quorate.Objects(server.objects) as shop,

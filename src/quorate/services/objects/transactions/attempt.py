@@ -73,6 +73,7 @@ class TransactionAttempt:
         arguments: bytes,
         request_id: str,
         caller: str | None,
+        schema: int,
         new_key_slot: int | None,
         prefetch: Sequence[ObjectName],
     ) -> TransactionResult | None:
@@ -83,6 +84,7 @@ class TransactionAttempt:
             arguments: Its arguments, as a JSON object.
             request_id: The id that deduplicates retries.
             caller: See `Call.caller`.
+            schema: See `Call.schema`.
             new_key_slot: The slot for the keys that it generates, or None for any slot.
             prefetch: The objects that it will probably read.
 
@@ -103,7 +105,7 @@ class TransactionAttempt:
                 self._fail_if_busy(state.target)
             self._worker.send(
                 RunTransaction(
-                    self._work_id, transaction, arguments, request_id, tuple(prefetched), new_key_slot, caller
+                    self._work_id, transaction, arguments, request_id, tuple(prefetched), new_key_slot, caller, schema
                 )
             )
             while isinstance(message := await self._next_message(), ReadObject):

@@ -118,6 +118,8 @@ class _TransactionRequest:
         self.caller = caller
         self.result_key = b"" if task_id else make_result_key(request_id)
         self.task_id = task_id
+        self.schema = 0
+        """See `Call.schema`."""
         self.slot = slot
         """The primary slot, which holds the cached result or the task."""
         self.may_forward = may_forward
@@ -205,6 +207,8 @@ class TransactionExecutor:
         txn = _TransactionRequest(
             transaction, arguments, request_id, caller, is_retry, task_id, slot, may_forward, coordinator
         )
+        if task is not None:
+            txn.schema = task.spec.schema
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(expires_at_s):
@@ -345,7 +349,7 @@ class TransactionExecutor:
         key_slot = None if self._store.ownership.owns_all else txn.slot
         txn.read_set = prefetch
         try:
-            response = await attempt.run(txn.transaction, txn.arguments, txn.request_id, txn.caller, key_slot, prefetch)
+            response = await attempt.run(txn.transaction, txn.arguments, txn.request_id, txn.caller, txn.schema, key_slot, prefetch)
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -17,9 +17,11 @@ from quorate.objects.protocol.messages import (
     ObjectName,
     OutboundResult,
     ReadObject,
+    SetSchemas,
     ToWorker,
     TransactionResult,
 )
+from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.common.table import Row
 
@@ -39,6 +41,7 @@ class WorkerClient:
         """
         self.loaded: Final = asyncio.Event()
         self._worker: Final = worker
+        self._schemas: SetSchemas | None = None
         self._last_work_id = 0
         self._handlers: dict[int, ResponseHandler] = {}
         self._cache_entries: dict[ObjectName, tuple[int, int, int]] = {}
@@ -55,6 +58,14 @@ class WorkerClient:
     def is_failing(self) -> bool:
         """Return whether the worker cannot start. It may have loaded the code before it exited."""
         return self._worker.is_failing
+
+    def set_schemas(self, schemas: Sequence[str], retired: Collection[SchemaPart] = ()) -> None:
+        """Give the worker the JSON of the registered schemas in order, now and whenever it restarts."""
+        message = SetSchemas(tuple(schemas), tuple([(part.number, part.name) for part in sorted(retired)]))
+        if message != self._schemas:
+            self._schemas = message
+            self._cache_entries.clear()
+            self.send(message)
 
     def in_flight_count(self) -> int:
         """Return the number of work items in flight."""
@@ -80,6 +91,8 @@ class WorkerClient:
         """Pass a worker's message to its handler. A `Catalogue` reports all work in flight as lost."""
         if isinstance(message, Catalogue):
             self.catalogue = message
+            if self._schemas is not None:
+                self.send(self._schemas)
             self.loaded.set()
             self._cache_entries.clear()
             lost_handlers, self._handlers = self._handlers, {}

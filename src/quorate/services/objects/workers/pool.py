@@ -26,6 +26,7 @@ from quorate.objects.protocol.messages import (
     ObjectState,
     OutboundRequest,
     ReadObject,
+    SetSchemas,
     ToWorker,
 )
 from quorate.services.objects.workers.fair_queue import FairQueue, MethodName, Work, method_name
@@ -66,6 +67,7 @@ class WorkerPair:
         self._slow = _WorkerLane(options, self._on_slow_call, spawn)
         self._on_message: Callable[[FromWorker], None] = lambda message: None
         self._catalogue: Catalogue | None = None
+        self._schemas: SetSchemas | None = None
         self._slow_until_s: dict[MethodName, float] = {}
 
     async def start(self, on_message: Callable[[FromWorker], None]) -> None:
@@ -91,8 +93,12 @@ class WorkerPair:
                         lane.queue.complete(message.work_id)
                     lane.process.send(message)
                     self._fill_backlog(lane)
-            return
-        self._assign(message)
+        elif isinstance(message, SetSchemas):
+            self._schemas = message
+            for lane in (self._fast, self._slow):
+                lane.process.send(message)
+        else:
+            self._assign(message)
 
     def _assign(self, work: Work) -> None:
         """Assign work to the fast or the slow process, and send it as soon as that process's queue allows."""
@@ -136,6 +142,8 @@ class WorkerPair:
     def _on_loaded(self, lane: _WorkerLane, catalogue: Catalogue) -> None:
         """Handle the start or restart of a process, which has lost all of its work."""
         lane.has_loaded = True
+        if self._schemas is not None:
+            lane.process.send(self._schemas)
         lost = lane.take_all()
         if self._catalogue is None or catalogue.digest != self._catalogue.digest:
             if self._catalogue is None:

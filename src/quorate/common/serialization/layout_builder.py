@@ -1,0 +1,266 @@
+"""Derives a `Layout` from type annotations, and decides which defaults are constants."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import typing
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from types import CodeType, FunctionType, NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, NotRequired, Required, Union, get_args, get_origin
+
+import msgspec
+
+from quorate.common.serialization.layout import (
+    LITERAL,
+    ROOT,
+    UNION,
+    Field,
+    Layout,
+    Presence,
+    Record,
+    Type,
+    canonical_json,
+)
+from quorate.common.serialization.models import input_path, is_model, stored_type
+from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, field_hints
+from quorate.common.serialization.struct_codecs import fields_of
+
+VARYING_CALLS: Final = frozenset(
+    {
+        *("now", "utcnow", "today", "time", "time_ns", "monotonic", "perf_counter", "strftime"),
+        *("uuid1", "uuid4", "uuid6", "uuid7", "urandom", "token_bytes", "token_hex", "token_urlsafe"),
+        *("random", "randint", "randrange", "getrandbits", "choice", "choices", "getpid", "gethostname"),
+    }
+)
+"""The functions of the standard library that make a default depend on when or where it is computed."""
+
+_SCALAR_NAMES: Final = ("bool", "bytes", "float", "int", "str")
+
+
+@dataclasses.dataclass(frozen=True)
+class DeclaredField:
+    """A field or parameter as the code declares it."""
+
+    name: str
+    hint: Any
+    key: str | int
+    presence: Presence = Presence.REQUIRED
+    make_default: Callable[[], Any] | None = None
+
+
+def declared_field(name: str, hint: Any, default: Any) -> DeclaredField:
+    """Return a field that is encoded under its name. `default` is `dataclasses.MISSING` if it has none."""
+    if default is dataclasses.MISSING:
+        return DeclaredField(name, hint, name)
+    return DeclaredField(name, hint, name, Presence.CONSTANT_DEFAULT, lambda: default)
+
+
+class LayoutBuilder:
+    """Builds the layout of some fields as this package encodes them in MessagePack."""
+
+    def __init__(self, name: str, fields: Iterable[DeclaredField]) -> None:
+        self._records: dict[str, Record] = {}
+        self._codecs = CodecBuilder()
+        self.record_names: dict[Any, str] = {}
+        """Maps the annotation of each nested record to its name in the layout."""
+        self.hints: dict[str, dict[str, Any]] = {}
+        """The annotation of each field, by the names of its record and of the field."""
+        self._records[ROOT] = Record(self._describe_fields(ROOT, fields))
+        self.layout = Layout(name, self._records)
+
+    def _encode(self, hint: Any, value: Any) -> bytes:
+        return msgspec.msgpack.encode(self._codecs.codec_for(hint).encode(value, None))
+
+    def _encode_member(self, member: enum.Enum) -> Any:
+        return self._codecs.codec_for(type(member)).encode(member, None)
+
+    def _describe_fields(self, record: str, fields: Iterable[DeclaredField]) -> dict[str, Field]:
+        described = {}
+        for field in fields:
+            self.hints.setdefault(record, {})[field.name] = field.hint
+            presence, default = field.presence, None
+            if presence is Presence.CONSTANT_DEFAULT and field.make_default is not None:
+                try:
+                    default = self._encode(field.hint, field.make_default())
+                    if default != self._encode(field.hint, field.make_default()):
+                        presence, default = Presence.VARYING_DEFAULT, None
+                except Exception:  # a factory may raise anything, and a default need not match its annotation
+                    default = None
+            described[field.name] = Field(field.key, self._describe(field.hint), presence, default)
+        return described
+
+    def _describe(self, hint: Any) -> Type:
+        hint = stored_type(hint)
+        origin, args = get_origin(hint), get_args(hint)
+        if origin is Annotated:
+            constraints = [
+                f"{name}={getattr(extra, name)!r}"
+                for extra in args[1:]
+                if isinstance(extra, msgspec.Meta)
+                for name in CONSTRAINT_NAMES
+                if getattr(extra, name) is not None
+            ]
+            inner = self._describe(args[0])
+            return msgspec.structs.replace(inner, constraints=", ".join(constraints) or inner.constraints)
+        if origin in (Required, NotRequired, Final):
+            return self._describe(args[0])
+        if isinstance(hint, typing.NewType):
+            return self._describe(hint.__supertype__)
+        if origin is Literal:
+            return Type(LITERAL, tuple(map(Type, sorted(map(repr, args)))))
+        if origin in (Union, UnionType):
+            members = [member for arg in args for member in self._describe(arg).members]
+            return Type(UNION, tuple(sorted(members, key=_union_order)))
+        cls = origin or hint
+        if not isinstance(cls, type) or cls is NoneType:
+            return Type("None" if cls in (None, NoneType) else "..." if cls is ... else getattr(cls, "__name__", "?"))
+        if hint in self.record_names:
+            return Type(self.record_names[hint])
+        plain = Type(cls.__qualname__, tuple(map(self._describe, args)))
+        fields = [] if issubclass(cls, enum.Enum) else self._declared_fields(cls, hint)
+        return plain if fields is None else Type(self._add_record(str(plain), cls, hint, fields))
+
+    def _add_record(self, name: str, cls: type, hint: Any, fields: list[DeclaredField]) -> str:
+        if name in self._records:
+            name = f"{cls.__module__}.{name}"
+        self.record_names[hint] = name
+        self._records[name] = Record()  # the fields may refer to this record
+        if issubclass(cls, enum.Enum):
+            members = {member.name: canonical_json(self._encode_member(member)) for member in cls}
+            self._records[name] = Record(members=members)
+        else:
+            config = getattr(cls, "__struct_config__", None)
+            tag = None if config is None or config.tag is None else (config.tag_field, config.tag)
+            self._records[name] = Record(
+                self._describe_fields(name, fields), {}, tag, self._describe_subclasses(cls), is_model(cls)
+            )
+        return name
+
+    def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
+        """Describe the subclasses that a field of this type can store."""
+        # `dataclass(slots=True)` and module reloads leave older classes with the same name behind.
+        subclasses: dict[str, type] = {subclass.__qualname__: subclass for subclass in type.__subclasses__(cls)}
+        names = []
+        for name, subclass in sorted(subclasses.items()):
+            if name == "_Blank" or "[" in name:  # created by `struct_codecs`, or by pydantic for a generic model
+                continue
+            try:
+                self._codecs.codec_for(subclass)
+            except TypeError:
+                continue
+            names.append(self._describe(subclass).name)
+        return tuple(names)
+
+    def _declared_fields(self, cls: type, hint: Any) -> list[DeclaredField] | None:
+        """Return the fields of a class, or None if it is not a record."""
+        if issubclass(cls, tuple) and hasattr(cls, "_fields"):  # a named tuple is decoded without its defaults
+            hints = field_hints(hint)
+            return [DeclaredField(name, hints.get(name, Any), index) for index, name in enumerate(cls._fields)]
+        if not _has_fields(cls):
+            return None
+        hints, config = field_hints(hint), getattr(cls, "__struct_config__", None)
+        fields = []
+        for index, field in enumerate(fields_of(cls)):
+            key = getattr(field, "encode_name", field.name)
+            if config is not None and config.array_like:
+                key = index + (config.tag is not None)
+            if (factory := _factory_of(field)) is not None:
+                presence = Presence.VARYING_DEFAULT if _may_vary(factory, set()) else Presence.CONSTANT_DEFAULT
+                fields.append(DeclaredField(field.name, hints[field.name], key, presence, factory))
+            else:
+                default = dataclasses.MISSING if field.default is msgspec.NODEFAULT else field.default
+                fields.append(dataclasses.replace(declared_field(field.name, hints[field.name], default), key=key))
+        return fields
+
+
+class JsonLayoutBuilder(LayoutBuilder):
+    """Builds the layout of some fields as msgspec and pydantic decode them from JSON."""
+
+    def __init__(self, name: str, fields: Iterable[DeclaredField], encode: Callable[[Any], bytes]) -> None:
+        """`encode` converts a default to JSON. It raises an exception for one that should not be recorded."""
+        self._encode_json = encode
+        self._unwrapping: list[Any] = []
+        super().__init__(name, fields)
+
+    def _encode(self, hint: Any, value: Any) -> bytes:
+        return canonical_json(msgspec.json.decode(self._encode_json(value))).encode()
+
+    def _encode_member(self, member: enum.Enum) -> Any:
+        return msgspec.to_builtins(member.value, enc_hook=lambda value: member.name)
+
+    def _describe(self, hint: Any) -> Type:
+        is_root_model = is_model(hint) and hint.__pydantic_root_model__
+        if hint in self._unwrapping or not (is_root_model or type(hint).__name__ == "TypeAliasType"):
+            return super()._describe(hint)
+        self._unwrapping.append(hint)  # the inner type may be recursive
+        described = self._describe(hint.model_fields["root"].annotation if is_root_model else hint.__value__)
+        self._unwrapping.pop()
+        return described
+
+    def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
+        return ()  # JSON is always decoded as the declared class
+
+    def _declared_fields(self, cls: type, hint: Any) -> list[DeclaredField] | None:
+        required: frozenset[str] | None = getattr(cls, "__required_keys__", None)
+        if required is not None:  # a TypedDict
+            return [
+                DeclaredField(
+                    name, inner, name, Presence.REQUIRED if _is_required(name, inner, required) else Presence.CONSTANT_DEFAULT
+                )
+                for name, inner in field_hints(hint).items()
+            ]
+        fields = super()._declared_fields(cls, hint)
+        if fields is None or not is_model(cls):
+            return fields
+        return [dataclasses.replace(field, key=".".join(map(str, input_path(cls, field.name)))) for field in fields]
+
+
+def _is_required(name: str, hint: Any, required_keys: frozenset[str]) -> bool:
+    # `__required_keys__` ignores the two qualifiers in annotations that are strings.
+    return get_origin(hint) is Required or (name in required_keys and get_origin(hint) is not NotRequired)
+
+
+def _union_order(member: Type) -> tuple[int, str]:
+    """Order a union's members as its codec tries them: scalars first, and the others as they are declared."""
+    return (2, "") if member.name == "None" else (0, member.name) if member.name in _SCALAR_NAMES else (1, "")
+
+
+def _has_fields(cls: type) -> bool:
+    return dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or is_model(cls)
+
+
+def _factory_of(field: Any) -> Callable[[], Any] | None:
+    factory: Callable[[], Any] = field.default_factory
+    return None if field.default_factory in (dataclasses.MISSING, msgspec.NODEFAULT) else factory
+
+
+def _may_vary(factory: Any, visited: set[int]) -> bool:
+    """Return whether a default factory seems to read a clock or a random source.
+
+    Calling it twice does not reveal this for `date.today`. A factory that is missed does no harm to old data, which is
+    read with the one value that was recorded.
+    """
+    if id(factory) in visited:
+        return False
+    visited.add(id(factory))
+    if isinstance(factory, partial):
+        field_info = getattr(factory.func, "__self__", None)  # see `models.ModelField`
+        return _may_vary(getattr(field_info, "default_factory", factory.func), visited)
+    if isinstance(factory, type):
+        return _has_fields(factory) and any(_may_vary(_factory_of(field), visited) for field in fields_of(factory))
+    if getattr(factory, "__name__", "") in VARYING_CALLS:
+        return True
+    if not isinstance(factory, FunctionType):
+        return False
+    names = {*_names_in(factory.__code__)}
+    called = [factory.__globals__.get(name) for name in names]
+    return not names.isdisjoint(VARYING_CALLS) or any(_may_vary(other, visited) for other in called if callable(other))
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)

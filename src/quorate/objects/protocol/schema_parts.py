@@ -1,0 +1,54 @@
+"""Tells from a stored state or task, without user code, which part of which schema is needed to read it.
+
+Schemas are numbered from 1 in the order of registration. A worker marks each state and task with the oldest schema that
+can represent it. A schema consists of one part for each class, method and transaction. Parts have data and are retired
+separately, so that a method without pending tasks can be removed while the objects of its class remain.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import unquote
+
+import msgspec
+
+from quorate.objects.protocol.messages import TaskSpec
+
+NO_SCHEMA: Final = 0
+"""The number of an HTTP request, and of data from a worker that was given no schemas."""
+
+_STATE_HEADERS: Final = (b"\x93", b"\x94")
+
+
+class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
+    """The description of one class's states, or of one function's tasks, in one registered schema."""
+
+    number: int
+    name: str
+    """`stock` for the states of a class, `stock/add` for the tasks of a method, `/restock` for those of a transaction."""
+
+
+def function_part_name(type_name: str, function: str) -> str:
+    """Return the `SchemaPart.name` of a method, or of a transaction if `type_name` is empty."""
+    return f"{type_name}/{function}"
+
+
+def state_part(type_name: str, state: bytes) -> SchemaPart:
+    """Return the part that a strongly consistent object needs. The cost does not depend on the size of the state."""
+    # A state is a MessagePack array that starts with the number.
+    if len(state) < 2 or not state.startswith(_STATE_HEADERS):
+        return SchemaPart(NO_SCHEMA, type_name)
+    if state[1] < 0x80:
+        return SchemaPart(state[1], type_name)
+    size = 1 << (state[1] & 3)  # 0xCC to 0xCF start unsigned integers of 1 to 8 bytes
+    return SchemaPart(int.from_bytes(state[2 : 2 + size]), type_name)
+
+
+def task_part(spec: TaskSpec) -> SchemaPart:
+    """Return the part that a pending task or a dead letter needs."""
+    match spec.url.split("/"):
+        case ["", type_name, _, method]:
+            return SchemaPart(spec.schema, function_part_name(unquote(type_name), unquote(method)))
+        case ["", transaction]:
+            return SchemaPart(spec.schema, function_part_name("", unquote(transaction)))
+    return SchemaPart(NO_SCHEMA, "")

@@ -1,0 +1,328 @@
+"""Reads and writes states and task arguments so that the code of other registered schemas can read them too.
+
+A value is written in the layout of the oldest schema that can represent it, and is marked with that schema's number. A
+field that was added later is left out while it has its *recorded default*: the default in the first later schema that
+has the field. Old code can therefore use the value until a new field is set, and a later change of a default does not
+change it. A value that is marked with a later schema than the worker's own is never decoded.
+
+Classes are shared by all the nodes that run in one process, so this knowledge is kept apart from their `ObjectType`.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+
+from quorate.common.serialization.codec import AttributesCodec
+from quorate.common.serialization.layout import ROOT, Comparison, Field, Layout, Presence, canonical_json, has_key
+from quorate.common.serialization.layout_builder import LayoutBuilder
+from quorate.common.serialization.plain_values import PlainState
+from quorate.common.serialization.schema import CodecBuilder
+from quorate.common.serialization.struct_codecs import AddedField, Additions
+from quorate.common.serialization.type_codecs import NotInLayout
+from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats
+from quorate.objects.model.schema import Schema, StateSchema, argument_differences, describe_state, state_differences
+from quorate.objects.protocol.messages import TaskSpec
+from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, task_part
+
+
+class SchemaHistory:
+    """The registered schemas up to a worker's own, and the conversions that follow from them."""
+
+    def __init__(self, own: Schema, registered: Sequence[Schema] = (), retired: Collection[SchemaPart] = ()) -> None:
+        """Without registered schemas, the worker writes every field, and tries to read whatever it is given."""
+        self._own = own
+        self._is_enabled = bool(registered)
+        self.number: Final = max((n for n, item in enumerate(registered, 1) if item.digest == own.digest), default=0)
+        self._schemas = dict(enumerate(registered[: self.number], 1))
+        self._later = registered[self.number :]
+        self._retired = frozenset(retired)
+        self._states: dict[str, StateFormats] = {}
+        self._functions: dict[str, _FunctionHistory] = {}
+
+    def has_later_layout(self, type_name: str) -> bool:
+        """Return whether a later schema has changed this class."""
+        own = self._own.classes[type_name]
+        return any(schema.classes.get(type_name, own) != own for schema in self._later)
+
+    def formats(self, object_type: ObjectType[Any]) -> StateFormats:
+        """Return the formats in which to read and write the states of a strongly consistent class."""
+        name = object_type.name
+        if not self._is_enabled or name not in self._own.classes:
+            return object_type.formats
+        if name not in self._states:
+            states = {number: item.classes[name] for number, item in self._schemas.items() if name in item.classes}
+            self._states[name] = _StateHistory(object_type, self.number, states, self._writable(name, states))
+        return self._states[name]
+
+    def mark_task(self, spec: TaskSpec) -> TaskSpec:
+        """Return a new task with the oldest schema that can represent it. Raises `NewerSchema`."""
+        name = task_part(spec).name
+        if not self._is_enabled or name not in self._own.functions:
+            return spec
+        number, body = self._function(name).write(spec.body)
+        return msgspec.structs.replace(spec, schema=number, body=body)
+
+    def read_arguments(self, name: str, number: int, arguments: bytes) -> bytes:
+        """Return a task's arguments, completed with the recorded defaults that differ from those in the code.
+
+        Raises:
+            NewerSchema: Newer code has scheduled the task.
+            SchemaMismatchError: The parameters have changed since the task was scheduled.
+        """
+        if not self._is_enabled or number == NO_SCHEMA:
+            return arguments
+        if number > self.number:
+            raise NewerSchema(f"the task was scheduled with schema {number}, and this node has schema {self.number}")
+        return self._function(name).read(number, arguments) if name in self._own.functions else arguments
+
+    def _function(self, name: str) -> _FunctionHistory:
+        if name not in self._functions:
+            layouts = {number: item.functions[name] for number, item in self._schemas.items() if name in item.functions}
+            self._functions[name] = _FunctionHistory(self._own.functions[name], layouts, self._writable(name, layouts))
+        return self._functions[name]
+
+    def _writable(self, name: str, numbers: Collection[int]) -> list[int]:
+        return [number for number in numbers if SchemaPart(number, name) not in self._retired]
+
+
+class _StateHistory(StateFormats):
+    """The formats of one class's states in all the schemas up to the worker's own."""
+
+    def __init__(
+        self, object_type: ObjectType[Any], own_number: int, states: dict[int, StateSchema], writable: list[int]
+    ) -> None:
+        super().__init__(object_type.formats.reader(NO_SCHEMA))
+        self._object_type = object_type
+        self._own_number = own_number
+        self._states = states
+        self._writable = writable
+        self._additions: dict[int, Additions | None] = {}
+        self._readers: dict[int, AttributesCodec] = {}
+
+    @cached_property
+    def _own(self) -> LayoutBuilder:
+        return describe_state(self._object_type)
+
+    @cached_property
+    def writers(self) -> Sequence[tuple[int, AttributesCodec]]:
+        writers: list[tuple[int, AttributesCodec]] = []
+        previous = None
+        for number in self._writable:
+            state = self._states[number]
+            if state.version != self._object_type.version or state.layout == previous:
+                continue
+            if not state_differences(state, self._states[self._own_number]):
+                previous = state.layout
+                writers.append((number, self.reader(number)))
+                if self._find_additions(number) is None:
+                    break  # this schema can represent every state
+        return writers
+
+    def reader(self, number: int) -> AttributesCodec:
+        codec = self._readers.get(number)
+        if codec is None:
+            if number > self._own_number:
+                raise NewerSchema(
+                    f"{self._object_type.cls.__name__} was written with schema {number}, and this node has schema "
+                    f"{self._own_number}"
+                )
+            additions = self._find_additions(number)
+            codec = super().reader(number)
+            if additions is not None:
+                codec = AttributesCodec(self._object_type.hints, "", additions)
+            self._readers[number] = codec
+        return codec
+
+    def add_omitted_fields(self, number: int, state: PlainState) -> None:
+        if number not in self._states:
+            return
+        version = self._states[number].version
+        later = [item.layout for key, item in self._states.items() if key > number and item.version == version]
+        if not later:
+            return
+        for name, container in later[-1].walk(state.fields, state.class_of):
+            for field_name, field in later[-1].records[name].fields.items():
+                if not has_key(container, field.key):
+                    if (default := next(_recorded_defaults(later, name, field_name, field), None)) is not None:
+                        state.add_field(container, field.key, default)
+
+    def _find_additions(self, number: int) -> Additions | None:
+        """Return what the code has that this schema lacks, or None if that is nothing."""
+        if number not in self._additions:
+            is_known = number in self._states and number != self._own_number
+            self._additions[number] = self._compare_with(number) if is_known else None
+        return self._additions[number]
+
+    def _compare_with(self, number: int) -> Additions | None:
+        own, state = self._own, self._states[number]
+        # After an upgrade(), any field may be missing.
+        old_records = state.layout.records if state.version == self._object_type.version else {}
+        fields: dict[Any, dict[str, AddedField]] = {}
+        members: dict[Any, list[enum.Enum]] = {}
+        for annotation, name in [(None, ROOT), *own.record_names.items()]:
+            record, old = own.layout.records[name], old_records.get(name)
+            if added := [field for field in record.fields if old is None or field not in old.fields]:
+                fields[annotation] = {field: self._added_field(number, name, field) for field in added}
+            if old is not None and record.members.keys() - old.members.keys():
+                members[annotation] = [annotation[member] for member in record.members if member not in old.members]
+        classes = [annotation for annotation, name in own.record_names.items() if name not in old_records]
+        return Additions(fields, members, classes) if fields or members or classes else None
+
+    def _added_field(self, number: int, record: str, name: str) -> AddedField:
+        hint, field = self._own.hints[record][name], self._own.layout.records[record].fields[name]
+        codec = CodecBuilder().codec_for(hint)
+        for later, state in self._states.items():
+            for default in _recorded_defaults([state.layout] if later > number else [], record, name, field):
+                try:
+                    # The default is itself a value that was written with that schema.
+                    reader = CodecBuilder(self._find_additions(later)).codec_for(hint)
+                    return AddedField(codec, reader.decode(msgspec.msgpack.decode(default), []))
+                except (TypeError, ValueError, LookupError):
+                    continue  # it belongs to an older version of the class, whose nested classes differ
+        return AddedField(codec)
+
+
+def _recorded_defaults(layouts: Sequence[Layout], record: str, name: str, field: Field) -> Iterator[bytes]:
+    """Yield the constant defaults that these layouts have for a field of the same name and type."""
+    for layout in layouts:
+        recorded = layout.records[record].fields.get(name) if record in layout.records else None
+        if recorded is not None and recorded.type == field.type and recorded.default is not None:
+            yield recorded.default
+
+
+@dataclass(frozen=True)
+class _ChangedField:
+    """A parameter, or a field inside one, that a task of an earlier schema may omit with another meaning."""
+
+    name: str
+    field: Field
+    is_added: bool
+    recorded_default: bytes | None
+    """The value that an omitted field has in that schema."""
+
+
+@dataclass(frozen=True)
+class _ArgumentChanges:
+    """How a function's parameters differ from those in an earlier schema, by the names of their present records."""
+
+    fields: dict[str, list[_ChangedField]]
+    old_members: dict[str, Collection[str]]
+    """The earlier values of each enum that has gained members."""
+    problem: str
+    """Why the earlier tasks cannot run, if they cannot."""
+    can_write: bool
+
+
+class _FunctionHistory:
+    """The parameters of one method or transaction in all the schemas up to the worker's own."""
+
+    def __init__(self, own: Layout, layouts: dict[int, Layout], writable: list[int]) -> None:
+        self._own = own
+        self._layouts = layouts
+        self._writable = writable
+        self._comparisons = {number: Comparison(layout, own, is_json=True) for number, layout in layouts.items()}
+        self._changes = {number: self._find_changes(number) for number in layouts}
+
+    def write(self, arguments: bytes) -> tuple[int, bytes]:
+        """Return the oldest schema that can represent these arguments, and the arguments in its layout."""
+        for number in self._writable:
+            changes = self._changes[number]
+            if not changes.can_write:
+                continue
+            if not changes.fields and not changes.old_members:
+                return number, arguments
+            parsed = json.loads(arguments)
+            try:
+                for name, value in self._own.walk(parsed):
+                    self._convert_back(name, value, changes)
+            except NotInLayout:
+                continue
+            return number, msgspec.json.encode(parsed)
+        raise NewerSchema(f"tasks that call {self._own.name} with this node's parameters can no longer be scheduled")
+
+    def _convert_back(self, name: str, value: Any, changes: _ArgumentChanges) -> None:
+        """Change one record to the earlier layout, in place. Raises `NotInLayout`."""
+        if name in changes.old_members and canonical_json(value) not in changes.old_members[name]:
+            raise NotInLayout
+        for changed in reversed(changes.fields.get(name, ())):  # an array can only lose its last item
+            key, is_present = changed.field.key, _has_field(value, changed)
+            if not changed.is_added:
+                if not is_present:
+                    _set_field(value, key, changed.field.default)
+            elif not is_present:
+                if changed.field.default != changed.recorded_default:
+                    raise NotInLayout
+            elif self._own.records[name].tracks_unset or not has_key(value, key):
+                raise NotInLayout
+            elif canonical_json(value.pop(key)).encode() != changed.recorded_default:
+                raise NotInLayout
+
+    def read(self, number: int, arguments: bytes) -> bytes:
+        changes = self._changes.get(number)
+        if changes is not None and changes.problem:
+            raise SchemaMismatchError(f"the task was scheduled for other parameters of {self._own.name}", changes.problem)
+        if changes is None or not changes.fields:
+            return arguments
+        parsed = json.loads(arguments)
+        for name, value in self._own.walk(parsed):
+            for changed in changes.fields.get(name, ()):
+                is_different = changed.recorded_default not in (None, changed.field.default)
+                if (is_different or isinstance(value, list)) and changed.recorded_default is not None:
+                    if not _has_field(value, changed):
+                        _set_field(value, changed.field.key, changed.recorded_default)
+        return msgspec.json.encode(parsed)
+
+    def _find_changes(self, number: int) -> _ArgumentChanges:
+        old, comparison = self._layouts[number], self._comparisons[number]
+        fields: dict[str, list[_ChangedField]] = {}
+        old_members: dict[str, Collection[str]] = {}
+        old_names = {new_name: old_name for old_name, new_name in comparison.pairs}
+        for name, record in self._own.records.items():
+            before = old.records[old_names[name]] if name in old_names else None
+            if before is not None and before.members != record.members:
+                old_members[name] = {*before.members.values()}
+            for field_name, field in record.fields.items():
+                old_field = None if before is None else before.fields.get(field_name)
+                if old_field is None:
+                    default = self._recorded_default(number, name, field_name)
+                    fields.setdefault(name, []).append(_ChangedField(field_name, field, True, default))
+                elif old_field.default != field.default or _is_required(old_field) > _is_required(field):
+                    fields.setdefault(name, []).append(_ChangedField(field_name, field, False, old_field.default))
+        problem = "; ".join(item.description for item in argument_differences(old, comparison))
+        is_one_to_one = len(old_names) == len(comparison.pairs)
+        return _ArgumentChanges(fields, old_members, problem, is_one_to_one and not problem and not comparison.is_widened)
+
+    def _recorded_default(self, number: int, record: str, name: str) -> bytes | None:
+        """Return a field's default in the first schema after `number` whose tasks this code can run."""
+        for later, comparison in self._comparisons.items():
+            layout = self._layouts[later]
+            if later > number and not argument_differences(layout, comparison):
+                for old_name, new_name in comparison.pairs:
+                    if new_name == record and name in layout.records[old_name].fields:
+                        return layout.records[old_name].fields[name].default
+        return None
+
+
+def _is_required(field: Field) -> bool:
+    return field.presence is Presence.REQUIRED
+
+
+def _has_field(container: Any, changed: _ChangedField) -> bool:
+    # A pydantic model may accept a field under its name as well as under its alias.
+    return has_key(container, changed.field.key) or has_key(container, changed.name)
+
+
+def _set_field(container: Any, key: str | int, encoded: bytes | None) -> None:
+    if encoded is None:
+        raise NotInLayout
+    if isinstance(container, list):
+        container.append(json.loads(encoded))
+    else:
+        container[key] = json.loads(encoded)
