@@ -34,6 +34,8 @@ from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import eventual as objects_eventual
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
+from quorate.common.serialization import layout
+from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.api import ConsistencyLevel, RejectReason
 from quorate.services.common import shard_map
@@ -63,6 +65,10 @@ from tests.formats.consul_catalog_structs import CATALOG_SAMPLES
 from tests.formats.consul_kv_structs import KV_SAMPLES
 from tests.formats.consul_session_structs import SESSION_SAMPLES
 
+_TYPE = layout.Type(name="s1", args=(layout.Type("s2"),), constraints="s3")
+_FIELD = layout.Field(key="s4", type=_TYPE, presence=layout.Presence.CONSTANT_DEFAULT, default=b"b5")
+_RECORD = layout.Record({"s6": _FIELD}, members={"s7": "s8"}, tag=("s9", 10), subclasses=("s11",), tracks_unset=True)
+_LAYOUT = layout.Layout(name="s12", records={"s13": _RECORD})
 _CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
 _SLOTS = SlotContext(start=93, end=94, context=_CONTEXT)
 _DELTA = eventual_records.ObjectDelta(key=b"b95", state=b"b96", context=_CONTEXT)
@@ -294,7 +300,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.EventualReport(lag_ms=1, divergent_slots=2, handoff_slots=3, shard_count=4),
     replication_messages.ReplicaEnvelope(sender_replica=1, recipient_replica=2, content=b"b3"),
     event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
-    objects_reflection._StoredObject(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
+    objects_reflection._StoredObject(schema=4, version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
     objects_messages.ObjectName(type_name="s1", key="s2"),
     objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
     objects_messages.TaskSpec(
@@ -443,14 +449,18 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     eventual_messages.FetchObjects(keys=[b"b1"]),
     eventual_messages.FetchedObjects(objects=[_DELTA]),
     eventual_messages.Envelope(body=eventual_messages.Logged(), call_id=1, is_response=True),
-    objects_schema.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
+    objects_messages.SetSchemas(schemas=("s1",), retired=((2, "s3"),)),
+    SchemaPart(number=1, name="s2"),
+    _TYPE,
+    _FIELD,
+    _RECORD,
+    _LAYOUT,
+    objects_schema.StateSchema(layout=_LAYOUT, version=2, has_upgrade=True),
     objects_schema.Schema(
         digest="s1",
-        classes={
-            "s2": objects_schema.StateSchema(
-                name="s3", version=4, fields={"s5": "s6"}, with_default=("s7",), has_upgrade=True
-            )
-        },
+        classes={"s2": objects_schema.StateSchema(layout=_LAYOUT, version=4)},
+        functions={"s5": layout.Layout("s6", {})},
+        results={"s7": layout.Layout("s11", {})},
         transactions=("s8",),
         example=("s9", "s10"),
     ),

@@ -6,10 +6,9 @@ import asyncio
 import copy
 import dataclasses
 import json
-import re
 import pickle
+import re
 import types
-from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Optional
 
 import msgspec
@@ -19,8 +18,6 @@ from hypothesis import strategies as st
 
 import quorate
 from quorate import crdt
-from quorate.cli.common.errors import CliError
-from quorate.cli.run.serve import _check_schema_compatibility
 from quorate.crdt.entries import Element, Entries, Tally
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of

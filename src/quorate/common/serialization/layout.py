@@ -113,7 +113,10 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
             visited[id(value)] = value
             if (record := self.records.get(member.name)) is not None:
                 yield member.name, value
-                stack += [(value[field.key], field.type) for field in record.fields.values() if has_key(value, field.key)]
+                items: Any = value
+                stack += [
+                    (items[field.key], field.type) for field in record.fields.values() if has_key(value, field.key)
+                ]
             elif isinstance(value, dict):
                 stack += [(key, member.args[0]) for key in value]
                 stack += [(item, member.args[-1]) for item in value.values()]

@@ -141,7 +141,8 @@ class LayoutBuilder:
     def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
         """Describe the subclasses that a field of this type can store."""
         # `dataclass(slots=True)` and module reloads leave older classes with the same name behind.
-        subclasses: dict[str, type] = {subclass.__qualname__: subclass for subclass in type.__subclasses__(cls)}
+        direct: list[type] = cls.__subclasses__()
+        subclasses = {subclass.__qualname__: subclass for subclass in direct}
         names = []
         for name, subclass in sorted(subclasses.items()):
             if name == "_Blank" or "[" in name:  # created by `struct_codecs`, or by pydantic for a generic model
@@ -207,7 +208,10 @@ class JsonLayoutBuilder(LayoutBuilder):
         if required is not None:  # a TypedDict
             return [
                 DeclaredField(
-                    name, inner, name, Presence.REQUIRED if _is_required(name, inner, required) else Presence.CONSTANT_DEFAULT
+                    name,
+                    inner,
+                    name,
+                    Presence.REQUIRED if _is_required(name, inner, required) else Presence.CONSTANT_DEFAULT,
                 )
                 for name, inner in field_hints(hint).items()
             ]

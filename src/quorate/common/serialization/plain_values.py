@@ -42,7 +42,9 @@ _Markers: TypeAlias = tuple[tuple[Any, ...], ...]
 """The markers around a value, outermost first. Each is a name and its arguments, without the value."""
 
 
-def shared_positions(values: Sequence[Any], mutable_ids: Mapping[int, int], omitted: Mapping[Any, Collection[str]]) -> list[int]:
+def shared_positions(
+    values: Sequence[Any], mutable_ids: Mapping[int, int], omitted: Mapping[Any, Collection[str]]
+) -> list[int]:
     """Return, for each `same` marker in order, the position of its target among all encoded containers.
 
     Args:

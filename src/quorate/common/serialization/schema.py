@@ -199,12 +199,16 @@ class CodecBuilder:
 
     def _record_codec(self, declared_type: type, annotation: Any) -> TypeCodec:
         if annotation not in self._record_codecs:
-            record = self._record_codecs[annotation] = RecordCodec(declared_type, self.codec_for, self._ignores_unknown_fields)
+            record = self._record_codecs[annotation] = RecordCodec(
+                declared_type, self.codec_for, self._ignores_unknown_fields
+            )
             self.has_mutable_types |= not record.has_value_semantics
             try:
                 hints = field_hints(annotation)
                 record.set_field_codecs(
-                    {field.name: self.codec_for(hints[field.name]) for field in fields_of(declared_type)}, self._additions, annotation
+                    {field.name: self.codec_for(hints[field.name]) for field in fields_of(declared_type)},
+                    self._additions,
+                    annotation,
                 )
             except BaseException:
                 del self._record_codecs[annotation]

@@ -231,7 +231,11 @@ class RecordCodec(TypeCodec):
                 self._defaults[field.name] = partial(lambda value: value, field.default)
         self._fields = FieldCodecs(codecs, encoded_names, additions, annotation)
         self._is_added = additions is not None and annotation in additions.classes
-        if self._is_added or not all(codec.is_immutable for codec in codecs.values()) or [*encoded_names.values()] != [*codecs]:
+        if (
+            self._is_added
+            or not all(codec.is_immutable for codec in codecs.values())
+            or [*encoded_names.values()] != [*codecs]
+        ):
             self._to_dicts = None
 
     def accepts(self, plain: Plain) -> bool:

@@ -185,7 +185,7 @@ class TypeCodec:
         return [self.decode(plain, decoded) for plain in plain_values]
 
     def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
-        """Return an encoded value with the fields that the value it replaces has, but that its classes do not declare."""
+        """Return an encoded value, completed with the undeclared fields of the value that it replaces."""
         return plain
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
@@ -491,7 +491,9 @@ class FixedTupleCodec(TypeCodec):
     def keep_unknown_fields(self, plain: Plain, previous: Plain) -> Plain:
         if not self.accepts(plain) or not self.accepts(previous) or len(plain) != len(previous):
             return plain
-        return [codec.keep_unknown_fields(*items) for codec, *items in zip(self._item_codecs, plain, previous, strict=True)]
+        return [
+            codec.keep_unknown_fields(*items) for codec, *items in zip(self._item_codecs, plain, previous, strict=True)
+        ]
 
     def _check_length(self, items: Collection[Any]) -> None:
         if len(items) != len(self._item_codecs):

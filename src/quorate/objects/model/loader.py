@@ -58,7 +58,9 @@ class UserCode:
         eventual = tuple(name for name, object_type in self.object_types.items() if object_type.is_eventual)
         openapi = build_openapi(title, self.object_types, public)
         self.schema = describe_code(self.object_types, self.transactions)
-        self.catalogue = Catalogue(digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json())
+        self.catalogue = Catalogue(
+            digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json()
+        )
 
     def _add_type(self, object_type: ObjectType[Any]) -> None:
         existing = self.object_types.setdefault(object_type.name, object_type)

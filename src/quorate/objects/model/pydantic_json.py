@@ -23,6 +23,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
 
+from quorate.common.serialization.json_members import assign_defaults
 from quorate.common.serialization.models import (
     annotate,
     derives_from,
@@ -264,7 +265,7 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
 # --- encoding ---------------------------------------------------------------------------------
 
 
-def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None) -> bytes:
+def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None, may_have_dataclasses: bool = True) -> bytes:
     """Encode a value as JSON. Raises `TypeError` for infinity and NaN, which msgspec would replace with null."""
 
     def skip_encoded(part: Any) -> Any:
@@ -275,6 +276,8 @@ def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None) -> bytes:
         )
 
     encoded = msgspec.json.encode(value, enc_hook=enc_hook)
+    if may_have_dataclasses and b"{" in encoded and assign_defaults(value):
+        encoded = msgspec.json.encode(value, enc_hook=enc_hook)
     if value is not None and (b"null" in encoded or b"Infinity" in encoded or b"NaN" in encoded):
         try:
             json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=skip_encoded), allow_nan=False)

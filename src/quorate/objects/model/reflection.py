@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from math import inf
-from types import FunctionType, NoneType
+from types import FunctionType, NoneType, UnionType
 from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_origin
 
 import msgspec
 
 from quorate.common.serialization.codec import AttributesCodec
-from quorate.common.serialization.json_members import MemberChecker
+from quorate.common.serialization.json_members import MemberChecker, assign_defaults
 from quorate.common.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
 from quorate.common.serialization.plain_values import PlainState
 from quorate.common.serialization.schema import resolve_hints
@@ -129,6 +129,7 @@ class RemoteFunction:
         self._decoder = msgspec.json.Decoder(self.arguments_struct, dec_hook=partial(decode_custom_type, mode="input"))
         self._check_members = MemberChecker(self.arguments_struct).check
         self._trusted_return_type = self.return_type if self.return_type in (int, str, bool, type(None)) else None
+        self._may_return_dataclasses = not _is_plain(self.return_type)
 
     def decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Decode a JSON object into positional and keyword arguments.
@@ -162,7 +163,7 @@ class RemoteFunction:
         """Encode a return value as JSON. Raises `TypeError` if callers could not decode it as the declared type."""
         if type(value) is self._trusted_return_type:
             return msgspec.json.encode(value)
-        encoded = pydantic_json.encode_finite(value, encode_custom_type)
+        encoded = pydantic_json.encode_finite(value, encode_custom_type, self._may_return_dataclasses)
         if self.return_type is not Any:
             try:
                 self._result_decoder.decode(encoded)
@@ -215,7 +216,8 @@ class ObjectType(Generic[O]):
         self.formats = StateFormats(codec)
         self.declaration = f"{self.version} {codec.schema_text}"
         self.has_mutable_fields = not codec.is_immutable
-        self.has_records = any(isinstance(cls := get_origin(hint) or hint, type) and _has_fields(cls) for hint in walk_types(self.hints.values()))
+        classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
+        self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
         if invalid_hint := next(filter(_has_non_json_keys, walk_types(self.hints.values())), None):
             raise TypeError(
                 f"{cls.__name__}: dict keys must be strings, numbers or dates, so {invalid_hint} is not supported"
@@ -290,7 +292,7 @@ class ObjectType(Generic[O]):
     # --- state -------------------------------------------------------------------------------
 
     def encode_state(self, instance: O, stored: bytes | None = None, formats: StateFormats | None = None) -> bytes:
-        """Encode the instance for storage, in the oldest of `formats` that can represent it. Equal states produce equal bytes.
+        """Encode the instance in the oldest of `formats` that can represent it. Equal states produce equal bytes.
 
         A result that equals `stored`, the previous state, is not searched for infinity and NaN again.
 
@@ -311,7 +313,9 @@ class ObjectType(Generic[O]):
             except NotInLayout:
                 continue
             raw = msgspec.Raw(state)
-            data = msgspec.msgpack.encode((number, self.version, raw, shared) if shared else (number, self.version, raw))
+            data = msgspec.msgpack.encode(
+                (number, self.version, raw, shared) if shared else (number, self.version, raw)
+            )
             break
         else:
             raise NewerSchema(f"{self.cls.__name__} can no longer be written with the fields that it has on this node")
@@ -470,6 +474,7 @@ def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
 def encode_custom_type(value: Any) -> Any:
     """Encode an object as a dict of its fields, and a CRDT as its content. This is an `enc_hook` for msgspec."""
     if isinstance(value, ObjectBase):
+        assign_defaults(vars(value))
         return vars(value)
     if isinstance(value, CRDT):
         return value.to_plain()
@@ -503,6 +508,11 @@ def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
         origin = get_origin(hint) or hint
         if isinstance(origin, type) and _has_fields(origin) and (into_models or not is_model(origin)):
             stack += resolve_hints(origin, origin.__qualname__).values()
+
+
+def _is_plain(hint: Any) -> bool:
+    """Return whether an annotation allows only scalars and built-in containers of them."""
+    return all(map(_is_plain, get_args(hint))) if get_args(hint) and get_origin(hint) in (*PLAIN_TYPES, UnionType) else hint in (int, float, str, bytes, bool, NoneType)
 
 
 def _has_fields(cls: type) -> bool:

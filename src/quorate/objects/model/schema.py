@@ -248,7 +248,9 @@ def argument_differences(old: Layout, comparison: Comparison) -> list[Difference
 
 
 def _paragraph(problem: str, differences: Sequence[Difference], *advice: str) -> str:
-    return "".join(f"\n  {line}" for line in (problem, *(f"  {item.description}" for item in differences), *advice)) + "\n"
+    return (
+        "".join(f"\n  {line}" for line in (problem, *(f"  {item.description}" for item in differences), *advice)) + "\n"
+    )
 
 
 def _state_incompatibility(old: StateSchema, new: StateSchema | None, is_rollback: bool) -> str:
@@ -269,7 +271,9 @@ def _state_incompatibility(old: StateSchema, new: StateSchema | None, is_rollbac
     if not differences:
         return ""
     if is_rollback:
-        return _paragraph(f"Newer code has written objects of {new.name} with other fields:", differences, rollback_advice)
+        return _paragraph(
+            f"Newer code has written objects of {new.name} with other fields:", differences, rollback_advice
+        )
     if all(item.change is Change.ADDED_WITH_VARYING_DEFAULT for item in differences):
         return _paragraph(f"Stored objects of {new.name} must read the same on every node, but:", differences)
     return _paragraph(
@@ -308,7 +312,9 @@ def _eventual_incompatibility(old: StateSchema, new: StateSchema | None, history
             return was_added
         return item.change is Change.CHANGED_DEFAULT and not was_added
 
-    differences = [item for item in Comparison(old.layout, new.layout, is_json=False).differences if not is_harmless(item)]
+    differences = [
+        item for item in Comparison(old.layout, new.layout, is_json=False).differences if not is_harmless(item)
+    ]
     if not differences:
         return ""
     return _paragraph(

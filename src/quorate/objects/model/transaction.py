@@ -90,7 +90,13 @@ class Transaction:
         ```
     """
 
-    def __init__(self, read: ObjectReader, new_key: Callable[[], str], pending_revision: PendingRevision, formats: Callable[[ObjectType[Any]], StateFormats]) -> None:
+    def __init__(
+        self,
+        read: ObjectReader,
+        new_key: Callable[[], str],
+        pending_revision: PendingRevision,
+        formats: Callable[[ObjectType[Any]], StateFormats],
+    ) -> None:
         self._pending_revision = pending_revision
         self._formats = formats
         self._newer_schema: NewerSchema | None = None
@@ -244,7 +250,7 @@ class Transaction:
         return self._tracked[name]
 
     def newer_schema(self) -> NewerSchema | None:
-        """Return the `NewerSchema` that the function has met and may have caught. The worker calls this, not user code."""
+        """Return the `NewerSchema` that the function may have caught. The worker calls this, not user code."""
         return self._newer_schema
 
     def collect_writes(self) -> tuple[ObjectWrite, ...]:
@@ -276,7 +282,12 @@ class _TrackedObject:
     """An object that a transaction has accessed, with the original state that is needed to detect changes."""
 
     def __init__(
-        self, object_type: ObjectType[Any], formats: StateFormats, name: ObjectName, state: ObjectState, pending_revision: PendingRevision
+        self,
+        object_type: ObjectType[Any],
+        formats: StateFormats,
+        name: ObjectName,
+        state: ObjectState,
+        pending_revision: PendingRevision,
     ) -> None:
         self.object_type = object_type
         self._formats = formats
@@ -285,7 +296,9 @@ class _TrackedObject:
         self.exists = state.state is not None
         self.was_deleted = False
         self.instance = (
-            None if state.state is None else object_type.decode_state(name.key, state.revision or 0, state.state, formats)
+            None
+            if state.state is None
+            else object_type.decode_state(name.key, state.revision or 0, state.state, formats)
         )
         if self.instance is not None and state.revision is None:
             self.instance._revision = pending_revision

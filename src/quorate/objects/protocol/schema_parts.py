@@ -25,7 +25,7 @@ class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
 
     number: int
     name: str
-    """`stock` for the states of a class, `stock/add` for the tasks of a method, `/restock` for those of a transaction."""
+    """`stock` for a class's states, `stock/add` for a method's tasks, and `/restock` for a transaction's tasks."""
 
 
 def function_part_name(type_name: str, function: str) -> str:

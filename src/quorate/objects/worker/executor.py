@@ -47,7 +47,14 @@ from quorate.objects.model.errors import (
 from quorate.objects.model.eventual_object import EventualObject, EventualType
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import NewerSchema, ObjectType, RemoteFunction, SchemaMismatchError, StateFormats, TooLarge
+from quorate.objects.model.reflection import (
+    NewerSchema,
+    ObjectType,
+    RemoteFunction,
+    SchemaMismatchError,
+    StateFormats,
+    TooLarge,
+)
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, NO_ENTRIES, decode_entries, encode_changes
@@ -107,13 +114,13 @@ class _CachedObject:
 
     __slots__ = ("cache_tag", "formats", "instance", "is_pristine", "state")
 
-    def __init__(self, instance: Object, state: bytes, formats: StateFormats) -> None:
+    def __init__(self, instance: Object, state: bytes, formats: StateFormats, is_pristine: bool) -> None:
         self.instance = instance
         self.state = state
         self.formats = formats
         self.cache_tag = 0
-        self.is_pristine = True
-        """Whether no method has run on the instance since it was decoded."""
+        self.is_pristine = is_pristine
+        """Whether the instance was decoded from `state`, and no method has run on it since."""
 
     def decode_again(self, object_type: ObjectType[Any]) -> None:
         """Replace the instance with the one that any other worker would decode from `state`."""
@@ -281,7 +288,8 @@ class UserCodeExecutor:
             instance = object_type.create_default(batch.target.key)
         else:
             raise ObjectNotFound(f"{object_type.cls.__name__} {batch.target.key}")
-        return _CachedObject(instance, object_type.encode_state(instance, batch.state, formats), formats)
+        state = object_type.encode_state(instance, batch.state, formats)
+        return _CachedObject(instance, state, formats, state == batch.state)
 
     def _add_to_cache(self, target: ObjectName, cached: _CachedObject) -> None:
         self._cache[target] = cached
@@ -453,7 +461,11 @@ class UserCodeExecutor:
     # --- transactions ------------------------------------------------------------------------
 
     async def _run_transaction(self, request: RunTransaction) -> None:
-        arguments = self._read_task("", request.transaction, request.schema, request.arguments) if request.schema else request.arguments
+        arguments = (
+            self._read_task("", request.transaction, request.schema, request.arguments)
+            if request.schema
+            else request.arguments
+        )
         if isinstance(arguments, Problem):
             self._send_to_node(TransactionResult(request.work_id, problem=arguments))
             return

@@ -149,9 +149,9 @@ class _StateHistory(StateFormats):
             return
         for name, container in later[-1].walk(state.fields, state.class_of):
             for field_name, field in later[-1].records[name].fields.items():
-                if not has_key(container, field.key):
-                    if (default := next(_recorded_defaults(later, name, field_name, field), None)) is not None:
-                        state.add_field(container, field.key, default)
+                default = next(_recorded_defaults(later, name, field_name, field), None)
+                if default is not None and not has_key(container, field.key):
+                    state.add_field(container, field.key, default)
 
     def _find_additions(self, number: int) -> Additions | None:
         """Return what the code has that this schema lacks, or None if that is nothing."""
@@ -166,7 +166,8 @@ class _StateHistory(StateFormats):
         old_records = state.layout.records if state.version == self._object_type.version else {}
         fields: dict[Any, dict[str, AddedField]] = {}
         members: dict[Any, list[enum.Enum]] = {}
-        for annotation, name in [(None, ROOT), *own.record_names.items()]:
+        records: dict[Any, str] = {None: ROOT, **own.record_names}
+        for annotation, name in records.items():
             record, old = own.layout.records[name], old_records.get(name)
             if added := [field for field in record.fields if old is None or field not in old.fields]:
                 fields[annotation] = {field: self._added_field(number, name, field) for field in added}
@@ -259,24 +260,26 @@ class _FunctionHistory:
             elif not is_present:
                 if changed.field.default != changed.recorded_default:
                     raise NotInLayout
-            elif self._own.records[name].tracks_unset or not has_key(value, key):
-                raise NotInLayout
-            elif canonical_json(value.pop(key)).encode() != changed.recorded_default:
-                raise NotInLayout
+            else:
+                can_omit = has_key(value, key) and not self._own.records[name].tracks_unset
+                if not can_omit or canonical_json(value.pop(key)).encode() != changed.recorded_default:
+                    raise NotInLayout
 
     def read(self, number: int, arguments: bytes) -> bytes:
         changes = self._changes.get(number)
         if changes is not None and changes.problem:
-            raise SchemaMismatchError(f"the task was scheduled for other parameters of {self._own.name}", changes.problem)
+            raise SchemaMismatchError(
+                f"the task was scheduled for other parameters of {self._own.name}", changes.problem
+            )
         if changes is None or not changes.fields:
             return arguments
         parsed = json.loads(arguments)
         for name, value in self._own.walk(parsed):
             for changed in changes.fields.get(name, ()):
-                is_different = changed.recorded_default not in (None, changed.field.default)
-                if (is_different or isinstance(value, list)) and changed.recorded_default is not None:
-                    if not _has_field(value, changed):
-                        _set_field(value, changed.field.key, changed.recorded_default)
+                default = changed.recorded_default
+                is_needed = default != changed.field.default or isinstance(value, list)  # an array has no gaps
+                if default is not None and is_needed and not _has_field(value, changed):
+                    _set_field(value, changed.field.key, default)
         return msgspec.json.encode(parsed)
 
     def _find_changes(self, number: int) -> _ArgumentChanges:
@@ -297,7 +300,9 @@ class _FunctionHistory:
                     fields.setdefault(name, []).append(_ChangedField(field_name, field, False, old_field.default))
         problem = "; ".join(item.description for item in argument_differences(old, comparison))
         is_one_to_one = len(old_names) == len(comparison.pairs)
-        return _ArgumentChanges(fields, old_members, problem, is_one_to_one and not problem and not comparison.is_widened)
+        return _ArgumentChanges(
+            fields, old_members, problem, is_one_to_one and not problem and not comparison.is_widened
+        )
 
     def _recorded_default(self, number: int, record: str, name: str) -> bytes | None:
         """Return a field's default in the first schema after `number` whose tasks this code can run."""

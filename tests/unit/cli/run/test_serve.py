@@ -38,9 +38,7 @@ def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
     assert f"port {port} (--port, node 0) is in use by another program" in result.output
 
 
-def test_removed_class_is_checked_for_compatibility_when_it_returns(
-    tmp_path: Path
-) -> None:
+def test_removed_class_is_checked_for_compatibility_when_it_returns(tmp_path: Path) -> None:
     def check(name: str, field: str, **attributes: Any) -> None:
         body = {"__annotations__": {field: int}, field: 0, **attributes}
         object_class = types.new_class(

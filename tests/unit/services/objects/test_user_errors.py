@@ -25,7 +25,7 @@ from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES, MAX_TASKS_PER_COMMIT
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of
-from quorate.objects.model.schema import Schema, incompatible_changes, schema_of
+from quorate.objects.model.schema import Schema, incompatible_changes
 
 
 class Full(quorate.ObjectError):
@@ -379,15 +379,13 @@ def test_listing_fails_instead_of_omitting_unreadable_objects(tmp_path: Path) ->
 )
 def test_schema_check_covers_fields_of_nested_dataclasses(before: Any, after: Any, message: str) -> None:
     def build_schema(fields: Any) -> Schema:
-        book = str if fields is None else dataclasses.make_dataclass("Book", fields)
-        name = "notes" if fields is None else "books"
-        body = {"__annotations__": {"count": int, name: dict[str, book]}, "count": 0, name: {}}  # type: ignore[valid-type]
-        return schema_of(UserCode([type("Shelf", (quorate.Object,), body)]))
+        body: dict[str, Any] = {"__annotations__": {"count": int}, "count": 0}
+        if fields is not None:
+            body["__annotations__"]["books"] = dict[str, dataclasses.make_dataclass("Book", fields)]  # type: ignore[misc]
+            body["books"] = {}
+        return UserCode([type("Shelf", (quorate.Object,), body)]).schema
 
-    old_schema = build_schema(before)
-    if before is None:
-        old_schema.classes["shelf"].fields.pop("notes")
-    report = "".join(text for _, text in incompatible_changes(old_schema, build_schema(after)))
+    report = "".join(change.message for change in incompatible_changes([build_schema(before)], build_schema(after)))
     assert message in report
     assert bool(report) == bool(message)
 

@@ -246,7 +246,11 @@ class TaskScheduler:
             case ["", type_name, target_key, method]:
                 target = ObjectName(type_name, target_key)
                 call = Call(
-                    method, spec.body, task_id, task_name=spec.name if task.origin == object_key(target) else "", schema=spec.schema
+                    method,
+                    spec.body,
+                    task_id,
+                    task_name=spec.name if task.origin == object_key(target) else "",
+                    schema=spec.schema,
                 )
                 ownership = self._store.ownership
                 if task.role is TaskRole.PLAIN and (ownership.owns_all or ownership.owns(key_slot(target_key))):

@@ -95,6 +95,7 @@ class _TransactionRequest:
         "read_set",
         "request_id",
         "result_key",
+        "schema",
         "slot",
         "task_id",
         "transaction",
@@ -349,7 +350,9 @@ class TransactionExecutor:
         key_slot = None if self._store.ownership.owns_all else txn.slot
         txn.read_set = prefetch
         try:
-            response = await attempt.run(txn.transaction, txn.arguments, txn.request_id, txn.caller, txn.schema, key_slot, prefetch)
+            response = await attempt.run(
+                txn.transaction, txn.arguments, txn.request_id, txn.caller, txn.schema, key_slot, prefetch
+            )
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)
             raise
