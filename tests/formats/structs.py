@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from quorate.common.serialization import layout
 from quorate.consensus.api import membership
 from quorate.consensus.api import records as consensus_records
 from quorate.consensus.paxos import messages as paxos_messages
@@ -34,7 +35,6 @@ from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import eventual as objects_eventual
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
-from quorate.common.serialization import layout
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.api import ConsistencyLevel, RejectReason

@@ -21,7 +21,7 @@ import quorate
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.objects.model.base import OWNER_ATTR, to_url_name
 from quorate.objects.model.loader import UserCode
-from quorate.objects.model.reflection import MAX_STATE_BYTES, SchemaMismatchError, TooLarge, object_type_of
+from quorate.objects.model.reflection import MAX_STATE_BYTES, NewerSchema, SchemaMismatchError, TooLarge, object_type_of
 
 
 class Basket(quorate.Object):
@@ -347,9 +347,7 @@ def test_older_state_is_upgraded_and_newer_state_is_rejected() -> None:
     data = older.encode_state(older.create("a", {"items": 5}))
     decoded = newer.decode_state("a", 1, data)
     assert (decoded.counts, decoded.place) == ({"all": 5}, "shelf")
-    with pytest.raises(
-        SchemaMismatchError, match="Older a was written by version 3 of the class, and this node has version 1"
-    ):
+    with pytest.raises(NewerSchema, match="Older a was written by version 3 of the class, and this node has version 1"):
         older.decode_state("a", 2, newer.encode_state(decoded))
     with pytest.raises(
         SchemaMismatchError, match=r"unknown field `items`.*write `class Changed\(quorate.Object, version=2\)`"

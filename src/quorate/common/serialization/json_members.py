@@ -136,7 +136,11 @@ def assign_defaults(value: Any) -> bool:
                     if field.name not in attributes and hasattr(value, field.name):
                         object.__setattr__(value, field.name, getattr(value, field.name))
                         has_changed = True
-            items = [getattr(value, field.name, None) for field in dataclasses.fields(value)] if attributes is fields else attributes.values()
+            items = (
+                [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+                if attributes is fields
+                else attributes.values()
+            )
         else:
             continue
         if not _SCALAR_TYPES.issuperset(map(type, items)):

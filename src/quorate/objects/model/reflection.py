@@ -512,7 +512,11 @@ def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
 
 def _is_plain(hint: Any) -> bool:
     """Return whether an annotation allows only scalars and built-in containers of them."""
-    return all(map(_is_plain, get_args(hint))) if get_args(hint) and get_origin(hint) in (*PLAIN_TYPES, UnionType) else hint in (int, float, str, bytes, bool, NoneType)
+    return (
+        all(map(_is_plain, get_args(hint)))
+        if get_args(hint) and get_origin(hint) in (*PLAIN_TYPES, UnionType)
+        else hint in (int, float, str, bytes, bool, NoneType)
+    )
 
 
 def _has_fields(cls: type) -> bool:

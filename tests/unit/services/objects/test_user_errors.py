@@ -347,7 +347,7 @@ def test_page_of_large_objects_is_limited_by_size(server: quorate.Server, hotel:
 
 
 def test_listing_fails_instead_of_omitting_unreadable_objects(tmp_path: Path) -> None:
-    class Lamp(quorate.Object, version=2):
+    class Lamp(quorate.Object):
         is_on: bool = False
 
         def press(self) -> None:
@@ -356,13 +356,17 @@ def test_listing_fails_instead_of_omitting_unreadable_objects(tmp_path: Path) ->
     with quorate.Server(tmp_path, objects=[Lamp]) as server, quorate.Objects(server.objects) as lamps:
         lamps.call(Lamp.press, "desk")
 
-    class Lamp(quorate.Object):  # type: ignore[no-redef]
+    class Lamp(quorate.Object, version=2):  # type: ignore[no-redef]
         is_on: bool = False
+
+        @classmethod
+        def upgrade(cls, state: dict[str, Any], version: int) -> None:
+            del state["missing"]
 
     with (
         quorate.Server(tmp_path, objects=[Lamp]) as server,
         quorate.Objects(server.objects) as lamps,
-        pytest.raises(quorate.CallFailed, match="Lamp desk was written by version 2 of the class"),
+        pytest.raises(quorate.CallFailed, match="Lamp desk could not be upgraded from version 1"),
     ):
         [*lamps.list(Lamp)]
 
