@@ -19,6 +19,8 @@ _READS: Final = "quorate.services.objects.execution.read_only_calls"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
 _OWNERSHIP: Final = "quorate.services.objects.store.ownership"
 _TASK_TABLE: Final = "quorate.services.objects.store.task_table"
+_RETRY_STATE: Final = "quorate.client.objects.retry_state"
+_SLOTS: Final = "quorate.objects.protocol.slots"
 _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
 
@@ -157,5 +159,20 @@ MUTANTS: Final = (
         "slot_move_drops_dead_letters",
         "Dead letters are kept: a slot moves with its pending tasks only",
         Change(_TASK_TABLE, "if (task := self.find(key)) and start", "if (task := self.get_pending(key)) and start"),
+    ),
+    _mutant(
+        "rejected_retry_denies_commit",
+        "Definite errors: the client reports the rejection of a retry, although an earlier attempt has committed",
+        Change(_RETRY_STATE, "return NextStep.RETRY if self.is_in_doubt else NextStep.RAISE", "return NextStep.RAISE"),
+    ),
+    _mutant(
+        "primary_changes_in_doubt",
+        "Exactly once: the client chooses a new id and primary, although an earlier attempt may have committed",
+        Change(_RETRY_STATE, "self._is_transaction and not self.is_in_doubt", "self._is_transaction"),
+    ),
+    _mutant(
+        "primary_depends_on_member_order",
+        "Exactly once: the first hash tag is the primary, so a retry with reordered JSON members commits elsewhere",
+        Change(_SLOTS, "return key_slot(min(tags))", "return key_slot(tags[0])"),
     ),
 )

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+from itertools import permutations
+from random import Random
 
 import pytest
 
+from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
 from quorate.objects.protocol.slots import (
-    MAX_TAG_CANDIDATES,
-    MAX_TAG_SEARCH_BYTES,
+    MAX_SEARCHED_VALUES,
     SLOT_COUNT,
+    PrimaryChooser,
     extend_to_slot,
+    find_key_parameter,
     hash_tag,
     key_slot,
     primary_slot,
@@ -29,19 +33,40 @@ def test_slots_match_redis_cluster() -> None:
 @pytest.mark.parametrize(
     ("arguments", "tag"),
     [
-        (rb'{"a": "x", "b": [{"c": "{ann}1"}], "d": "{bob}"}', "ann"),
+        (rb'{"a": "x", "b": [{"c": "{ann}1"}], "d": "{bob}"}', "bob"),
+        (rb'{"a": "x", "b": {"{bob}": 1, "c": "{ann}1"}}', "ann"),
         (rb'{"a": "\"{", "b": "\\", "c": "{}", "d": "\u007bann\u007d"}', "ann"),
         (rb'{"a": {"b": "c"}, "d": "}"}', None),
         (rb'{"a": "{ann}', None),
         (rb'{"a": "{\ud800}"}', None),
         (b'{"a": "{\xff}"}', None),
-        (json.dumps(["x" * MAX_TAG_SEARCH_BYTES, "{ann}"]).encode(), None),
-        (json.dumps(["{"] * MAX_TAG_CANDIDATES + ["{ann}"]).encode(), None),
+        (json.dumps({"a": "x" * 100_000, "b": [0] * 100_000, "c": "{ann}"}).encode(), "ann"),
+        (json.dumps({"a": ["{ann}"] + [0] * MAX_SEARCHED_VALUES}).encode(), None),
     ],
-    ids=["nested", "escapes", "no tag", "unterminated", "surrogate", "not UTF-8", "too far", "too many braces"],
+    ids=["nested", "names", "escapes", "no tag", "unterminated", "surrogate", "not UTF-8", "large", "too many values"],
 )
-def test_primary_slot_is_that_of_the_first_tag_or_of_the_request_id(arguments: bytes, tag: str | None) -> None:
+def test_primary_slot_is_that_of_a_tag_or_of_the_request_id(arguments: bytes, tag: str | None) -> None:
     assert primary_slot(arguments, "id") == key_slot(tag or "id")
+    assert primary_slot(arguments, make_request_id(0, 0, slot=7)) == 7
+
+
+def test_primary_slot_does_not_depend_on_order_or_formatting() -> None:
+    for members in ([("a", "{bob}"), ("b", "{ann}"), ("c", 1)], [("a", ["{bob}", "{ann}"]), ("b", {"c": "{cy}"})]):
+        for order in permutations(members):
+            for indent in (None, 20_000):
+                assert primary_slot(json.dumps(dict(order), indent=indent).encode(), "id") == key_slot("ann")
+
+
+def test_chooser_prefers_tags_then_the_parameter_that_names_an_object() -> None:
+    chooser = PrimaryChooser(Random(0), lambda slot: (slot, slot + 1))
+    arguments = b'{"currency": "EUR", "amount": 1, "accounts": ["ann", "bob"]}'
+    assert chooser.choose("pay", b'{"a": "x", "b": "{cy}1"}', lambda slot: True) == key_slot("cy")
+    assert chooser.choose("pay", arguments, lambda slot: False) == key_slot("EUR")
+    assert chooser.choose("pay", arguments, lambda slot: slot != key_slot("EUR")) == key_slot("ann")
+    chooser.learn("pay", find_key_parameter(arguments, {"ann", "bob"}))
+    assert chooser.choose("pay", arguments, lambda slot: True) == key_slot("ann")
+    chooser.learn("pay", find_key_parameter(arguments, {"generated"}))
+    assert len({chooser.choose("pay", arguments, lambda slot: True) for _ in range(10)}) == 10
 
 
 def test_key_can_be_extended_to_any_slot() -> None:

@@ -145,7 +145,12 @@ async def _wait_for_drain(
                 await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
             except asyncio.CancelledError:
                 raise CommandInterruptedError(f"interrupted with {remaining} replicas left. {hint}") from None
-            response = await repeat()
+            try:
+                response = await repeat()
+            except OutcomeUnknownError:
+                raise
+            except CliError as error:  # Its message says that nothing was changed, but the drain has begun.
+                raise CliError(f"the node did not accept the next request: {error.__cause__}. {hint}") from error
             if response.replicas_to_drain < remaining:
                 deadline_s = loop.time() + timeout_s
     if not response.done and (reason := response.problem or response.danger) is not None:

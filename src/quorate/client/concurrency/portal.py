@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from quorate.common.runtime.loop_thread import LoopThread
-from quorate.errors import ClientClosed, LockLost
+from quorate.errors import ClientClosed, LockLost, OutcomeUnknown
 
 R = TypeVar("R")
 CANCEL_TIMEOUT_S: Final = 5.0
@@ -133,11 +133,12 @@ class Portal:
 
     # --- calls -------------------------------------------------------------------------------
 
-    def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
+    def run(self, coroutine: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
         """Run `coroutine` on the event loop and return its result. Ctrl-C cancels it.
 
         Raises:
             ClientClosed: The portal is closed.
+            OutcomeUnknown: The portal was closed during a call that `is_write`.
             LockLost: A guard of the calling thread was lost.
         """
         caller = self._callers.thread
@@ -158,7 +159,8 @@ class Portal:
         if call.error is None:
             return cast(R, call.result)
         if isinstance(call.error, asyncio.CancelledError):
-            raise caller.lost_error() or ClientClosed("the client was closed") from None
+            error_type = OutcomeUnknown if is_write else ClientClosed
+            raise caller.lost_error() or error_type("the client was closed during the call") from None
         raise call.error
 
     def _submit(self, caller: _PortalThreadState, call: _BlockingCall[Any]) -> None:

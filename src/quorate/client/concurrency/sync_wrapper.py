@@ -61,14 +61,14 @@ class SyncWrapper(Generic[A_co]):
 
 
 def blocking(
-    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]],
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]], *, is_write: bool = False
 ) -> Callable[Concatenate[SyncWrapper[A], P], R]:
-    """Return a method that runs the coroutine method `method` and blocks until it completes."""
+    """Return a method that runs the coroutine method `method` and blocks until it completes. See `Portal.run`."""
 
     @functools.wraps(method)
     def wrapper(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
         portal = self.portal
-        return portal.run(method(self._wrapped, *args, **kwargs))
+        return portal.run(method(self._wrapped, *args, **kwargs), is_write=is_write)
 
     return wrapper
 

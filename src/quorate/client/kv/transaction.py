@@ -182,7 +182,7 @@ class KVTransaction(SyncWrapper[AsyncKVTransaction]):
     require_missing = passthrough(AsyncKVTransaction.require_missing)
     put = passthrough(AsyncKVTransaction.put)
     delete = passthrough(AsyncKVTransaction.delete)
-    commit = blocking(AsyncKVTransaction.commit)
+    commit = blocking(AsyncKVTransaction.commit, is_write=True)
 
     @property
     def revision(self) -> int:

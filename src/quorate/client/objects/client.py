@@ -7,6 +7,7 @@ hints of the objects' own classes.
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import ssl
 import weakref
@@ -23,6 +24,7 @@ from typing import (
     TypeVar,
     Unpack,
     cast,
+    overload,
 )
 from urllib.parse import quote, urlencode
 
@@ -51,6 +53,7 @@ from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of, result_type
 from quorate.objects.model.transaction import Transaction
+from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage, TaskState
 
 O = TypeVar("O", bound=Object | EventualObject)  # noqa: E741
@@ -163,14 +166,25 @@ class AsyncObjects:
 
     # --- calls -------------------------------------------------------------------------------
 
-    async def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @overload
+    async def call(
+        self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+
+    @overload
+    async def call(
+        self, method: Callable[..., R], key: str, /, *args: Any, idempotency_key: str | None, **kwargs: Any
+    ) -> R: ...
+
+    async def call(self, method: Callable[..., R], key: str, /, *args: Any, **kwargs: Any) -> R:
         """Call a method of an object, for example `call(Stock.take, "apples", 3)`.
 
         Args:
             method: The method, accessed through its class.
             key: The object's key.
             *args: Positional arguments for the method.
-            **kwargs: Keyword arguments for the method.
+            **kwargs: Keyword arguments for the method. `idempotency_key="..."` sets the request's own key, as
+                `with_options` does, unless that is the name of one of its parameters.
 
         Returns:
             The method's return value.
@@ -184,8 +198,14 @@ class AsyncObjects:
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
+        return await self._call(method, key, args, kwargs, _take_own_key(method, kwargs))
+
+    async def _call(self, method: Callable[..., R], key: str, args: Any, kwargs: Any, own_key: str | None) -> R:
+        if own_key is not None:
+            args, kwargs = _with_sorted_sets((args, kwargs))
         path, body = encode_call(method, key, args, kwargs)
-        return cast(R, self._decode(method, await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body)))
+        response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, own_key=own_key)
+        return cast(R, self._decode(method, response))
 
     async def call_with(
         self,
@@ -218,15 +238,24 @@ class AsyncObjects:
         response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, consistency)
         return cast(R, self._decode(method, response))
 
+    @overload
     async def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> R:
+    ) -> R: ...
+
+    @overload
+    async def run(
+        self, function: Callable[..., Awaitable[R]], /, *args: Any, idempotency_key: str | None, **kwargs: Any
+    ) -> R: ...
+
+    async def run(self, function: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         """Run a transaction, for example `run(place_order, "ann", "apples", 3)`.
 
         Args:
             function: A function that is decorated with `quorate.transaction`.
             *args: Positional arguments for the function, after its `Transaction` parameter.
-            **kwargs: Keyword arguments for the function.
+            **kwargs: Keyword arguments for the function. `idempotency_key="..."` sets the request's own key, as
+                `with_options` does, unless that is the name of one of its parameters.
 
         Returns:
             The function's return value.
@@ -238,8 +267,25 @@ class AsyncObjects:
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
         """
+        return await self._run(function, args, kwargs, _take_own_key(function, kwargs))
+
+    async def _run(self, function: Callable[..., Awaitable[R]], args: Any, kwargs: Any, own_key: str | None) -> R:
+        if own_key is not None:
+            args, kwargs = _with_sorted_sets((args, kwargs))
         path, body = encode_transaction(function, args, kwargs)
-        return cast(R, self._decode(function, await self._sender.request("POST", path, "", {}, body)))
+        return cast(R, self._decode(function, await self._sender.request("POST", path, "", {}, body, own_key=own_key)))
+
+    def with_options(self, *, idempotency_key: str) -> AsyncKeyedRequest:
+        """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
+
+        Requests with the same key take effect once, and all receive the first one's result or error, also in another
+        process. Use this form if the method or transaction has a parameter that is itself named `idempotency_key`.
+
+        Args:
+            idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
+                characters. The cluster remembers it for `objects.idempotency_retention_s`.
+        """
+        return AsyncKeyedRequest(self, _validate_own_key(idempotency_key))
 
     async def get(
         self, cls: type[O], key: str, *, consistency: Consistency | None = None, max_age: float | None = None
@@ -315,7 +361,12 @@ class AsyncObjects:
                 yield instance
 
     async def delete(
-        self, cls: type[Object | EventualObject], key: str, *, consistency: EventualConsistency | None = None
+        self,
+        cls: type[Object | EventualObject],
+        key: str,
+        *,
+        consistency: EventualConsistency | None = None,
+        idempotency_key: str | None = None,
     ) -> None:
         """Delete an object. Deleting a missing object does nothing.
 
@@ -323,13 +374,15 @@ class AsyncObjects:
             cls: The object's class.
             key: The object's key.
             consistency: For an `EventualObject`, a level that replaces `ObjectsOptions.eventual_consistency`.
+            idempotency_key: The caller's own key. A repeated request then spares an object that was created again.
 
         Raises:
             Refused: The object was not deleted.
             OutcomeUnknown: No response arrived within the timeout, so the object may have been deleted.
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
-        await self._write(cls, "DELETE", path, key, b"", consistency)
+        own_key = None if idempotency_key is None else _validate_own_key(idempotency_key)
+        await self._write(cls, "DELETE", path, key, b"", consistency, own_key)
 
     # --- tasks -------------------------------------------------------------------------------
 
@@ -426,12 +479,17 @@ class AsyncObjects:
         key: str,
         body: bytes,
         level: str | None = None,
+        own_key: str | None = None,
     ) -> Awaitable[ClientResponse]:
         if object_type_of(cls).is_eventual:
+            if own_key is not None:
+                raise InvalidCommand(
+                    f"{cls.__name__} is an EventualObject, which cannot recognize a retry: omit idempotency_key"
+                )
             return self._sender.request_eventual(method, path, key, level, body)
         if level is not None:
             raise InvalidCommand(f"{cls.__name__} is not an EventualObject, so its writes have no consistency level")
-        return self._sender.request(method, path, key, {}, body)
+        return self._sender.request(method, path, key, {}, body, own_key=own_key)
 
     async def _read(
         self,
@@ -453,6 +511,28 @@ class AsyncObjects:
             decoder = self._decoders[function] = msgspec.json.Decoder(return_type, dec_hook=decode_custom_type)
         with _report_schema_mismatch(f"{function.__qualname__} was executed, but its result"):
             return decoder.decode(response.body)
+
+
+class AsyncKeyedRequest:
+    """Sends one request with the caller's own idempotency key. `AsyncObjects.with_options` creates it."""
+
+    def __init__(self, client: AsyncObjects, idempotency_key: str) -> None:
+        self._client = client
+        self._own_key = idempotency_key
+
+    async def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a method of an object, like `AsyncObjects.call`."""
+        return await self._client._call(method, key, args, kwargs, self._own_key)
+
+    async def run(
+        self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run a transaction, like `AsyncObjects.run`."""
+        return await self._client._run(function, args, kwargs, self._own_key)
+
+    async def delete(self, cls: type[Object], key: str) -> None:
+        """Delete an object, like `AsyncObjects.delete`."""
+        await self._client.delete(cls, key, idempotency_key=self._own_key)
 
 
 class Objects(SyncWrapper[AsyncObjects]):
@@ -518,14 +598,23 @@ class Objects(SyncWrapper[AsyncObjects]):
         """Close all connections. Later calls, from any thread, raise `ClientClosed`. Closing again does nothing."""
         self.portal.close(self._wrapped.close)
 
-    def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    @overload
+    def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    def call(
+        self, method: Callable[..., R], key: str, /, *args: Any, idempotency_key: str | None, **kwargs: Any
+    ) -> R: ...
+
+    def call(self, method: Callable[..., R], key: str, /, *args: Any, **kwargs: Any) -> R:
         """Call a method of an object, for example `call(Stock.take, "apples", 3)`.
 
         Args:
             method: The method, accessed through its class.
             key: The object's key.
             *args: Positional arguments for the method.
-            **kwargs: Keyword arguments for the method.
+            **kwargs: Keyword arguments for the method. `idempotency_key="..."` sets the request's own key, as
+                `with_options` does, unless that is the name of one of its parameters.
 
         Returns:
             The method's return value.
@@ -539,7 +628,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
-        return self.portal.run(self._wrapped.call(method, key, *args, **kwargs))
+        return self.portal.run(self._wrapped.call(method, key, *args, **kwargs), is_write=True)
 
     def call_with(
         self,
@@ -568,17 +657,26 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: The call may have been executed, and calling again could apply it twice.
             QuorateError: The other errors are those of `call`.
         """
-        return self.portal.run(self._wrapped.call_with(consistency, method, key, *args, **kwargs))
+        return self.portal.run(self._wrapped.call_with(consistency, method, key, *args, **kwargs), is_write=True)
 
+    @overload
     def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> R:
+    ) -> R: ...
+
+    @overload
+    def run(
+        self, function: Callable[..., Awaitable[R]], /, *args: Any, idempotency_key: str | None, **kwargs: Any
+    ) -> R: ...
+
+    def run(self, function: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
         """Run a transaction, for example `run(place_order, "ann", "apples", 3)`.
 
         Args:
             function: A function that is decorated with `quorate.transaction`.
             *args: Positional arguments for the function, after its `Transaction` parameter.
-            **kwargs: Keyword arguments for the function.
+            **kwargs: Keyword arguments for the function. `idempotency_key="..."` sets the request's own key, as
+                `with_options` does, unless that is the name of one of its parameters.
 
         Returns:
             The function's return value.
@@ -590,14 +688,79 @@ class Objects(SyncWrapper[AsyncObjects]):
             Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
         """
-        return self.portal.run(self._wrapped.run(function, *args, **kwargs))
+        return self.portal.run(self._wrapped.run(function, *args, **kwargs), is_write=True)
+
+    def with_options(self, *, idempotency_key: str) -> KeyedRequest:
+        """Return an object whose `call`, `run` and `delete` send a request with the caller's own idempotency key.
+
+        Requests with the same key take effect once, and all receive the first one's result or error, also in another
+        process. Use this form if the method or transaction has a parameter that is itself named `idempotency_key`.
+
+        Args:
+            idempotency_key: Identifies one request among those of all clients, with 1 to 255 printable ASCII
+                characters. The cluster remembers it for `objects.idempotency_retention_s`.
+        """
+        return KeyedRequest(self, _validate_own_key(idempotency_key))
 
     get = blocking(AsyncObjects.get)
     list = blocking_page_iterator(AsyncObjects.pages)
-    delete = blocking(AsyncObjects.delete)
+    delete = blocking(AsyncObjects.delete, is_write=True)
     tasks = blocking_page_iterator(AsyncObjects.task_pages)
-    retry_task = blocking(AsyncObjects.retry_task)
-    cancel_task = blocking(AsyncObjects.cancel_task)
+    retry_task = blocking(AsyncObjects.retry_task, is_write=True)
+    cancel_task = blocking(AsyncObjects.cancel_task, is_write=True)
+
+
+class KeyedRequest:
+    """Sends one request with the caller's own idempotency key. `Objects.with_options` creates it."""
+
+    def __init__(self, client: Objects, idempotency_key: str) -> None:
+        self._client = client
+        self._own_key = idempotency_key
+
+    def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a method of an object, like `Objects.call`."""
+        return self._client.portal.run(
+            self._client._wrapped._call(method, key, args, kwargs, self._own_key), is_write=True
+        )
+
+    def run(
+        self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run a transaction, like `Objects.run`."""
+        return self._client.portal.run(self._client._wrapped._run(function, args, kwargs, self._own_key), is_write=True)
+
+    def delete(self, cls: type[Object], key: str) -> None:
+        """Delete an object, like `Objects.delete`."""
+        self._client.delete(cls, key, idempotency_key=self._own_key)
+
+
+def _take_own_key(function: Callable[..., Any], kwargs: dict[str, Any]) -> str | None:
+    """Remove and return the keyword argument `idempotency_key`, unless it is one of the function's parameters."""
+    if "idempotency_key" not in kwargs or "idempotency_key" in inspect.signature(function).parameters:
+        return None
+    own_key = kwargs.pop("idempotency_key")
+    return None if own_key is None else _validate_own_key(own_key)
+
+
+def _validate_own_key(own_key: object) -> str:
+    if not isinstance(own_key, str):
+        raise InvalidCommand(f"idempotency_key must be a string, not {type(own_key).__name__}")
+    try:
+        request_timestamp_ms(own_key)
+    except ValueError as error:
+        raise InvalidCommand(f"idempotency_key: {error}") from None
+    if own_key != own_key.strip('" '):  # The server removes them, so two keys could become one.
+        raise InvalidCommand(f"idempotency_key: {own_key!r} must not begin or end with a space or a double quote")
+    return own_key
+
+
+def _with_sorted_sets(value: Any) -> Any:
+    """Sort the sets in built-in containers, whose order differs between the processes that repeat a request."""
+    if type(value) in (set, frozenset):
+        return sorted(value, key=repr)
+    if type(value) in (list, tuple):
+        return type(value)(map(_with_sorted_sets, value))
+    return {name: _with_sorted_sets(item) for name, item in value.items()} if type(value) is dict else value
 
 
 class _PageItem(msgspec.Struct):

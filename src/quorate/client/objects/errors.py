@@ -55,6 +55,9 @@ class ProblemBody(msgspec.Struct):
     arguments: list[Any] = []
     attributes: dict[str, msgspec.Raw] = {}
     now_ms: int = 0
+    shard: int | None = None
+    recorded: bool = False
+    """Whether the error is the request's cached result. Any other error describes only one attempt."""
 
 
 class TaskNotFound(QuorateError):

@@ -1,6 +1,8 @@
 """Sends the requests of the replicated-object client, and retries them while that is safe.
 
-A request for a strongly consistent object carries an idempotency key, and is retried until its outcome is known.
+A request for a strongly consistent object carries an idempotency key, and is retried until its outcome is known
+(`retry_state`).
+
 Replicas of an eventually consistent object cannot recognize a retry, so a write to one moves to another node only if it
 was certainly not executed. A frozen or powered-off machine does not close its connections, and a write that is sent to
 it has an unknown outcome. The client therefore pings a node before such a write, unless the node has just responded.
@@ -20,11 +22,13 @@ from typing import (
     Final,
     get_args,
 )
+from urllib.parse import unquote
 
 import msgspec
 
-from quorate.client.objects.errors import error_from_problem, parse_problem
+from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
 from quorate.client.objects.node_pool import PROBE_INTERVAL_S, EventualConsistency, NodePool
+from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.client.shared.causal_session import CausalSession
 from quorate.client.shared.config import (
     validate_timeout,
@@ -41,8 +45,7 @@ from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import NO_DEDUPLICATION
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
-from quorate.objects.protocol.slots import key_slot, primary_slot
-from quorate.objects.protocol.task_info import TASK_GONE
+from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
 
 INITIAL_BACKOFF_S: Final = 0.02
 MAX_BACKOFF_S: Final = 0.5
@@ -69,6 +72,36 @@ class _Attempt(msgspec.Struct, frozen=True):
     can_resend: bool
 
 
+class _Request:
+    """A request for strongly consistent objects, with the state that outlasts each attempt."""
+
+    __slots__ = ("body", "failed_primaries", "id", "is_transaction", "key", "method", "path", "retries")
+
+    def __init__(self, method: str, path: str, key: str, body: bytes, own_key: str | None) -> None:
+        self.method = method
+        self.path = path
+        self.key = key
+        self.body = body
+        self.id = ""
+        self.is_transaction = not key and method == "POST" and not path.startswith("/-/")
+        self.retries = RetryState(
+            is_write=method != "GET", is_transaction=self.is_transaction, has_own_key=own_key is not None
+        )
+        self.failed_primaries: dict[int, int | None] = {}
+        """The primary slots that the transaction's earlier ids named, each with the shard that was unavailable."""
+
+    def slot(self) -> int | None:
+        """Return the slot whose shard executes the request, or None for a listing or a task."""
+        if self.is_transaction:
+            return primary_slot(self.body, self.id)
+        return key_slot(self.key) if self.key else None
+
+    def unknown_outcome(self, summary: str, last_error: QuorateError) -> OutcomeUnknown:
+        if not self.retries.may_have_executed:
+            summary = "not executed now, but an earlier request with this idempotency key may have been"
+        return OutcomeUnknown(f"{self.method} {self.path}: {summary} ({_without_outcome(str(last_error))})")
+
+
 class RequestSender:
     """Retries one client's requests until their deadline, and keeps the session tokens from their responses."""
 
@@ -85,6 +118,7 @@ class RequestSender:
         self._causal_session = CausalSession()
         self._clock_offset_ms = 0
         self._random = SystemRandom()
+        self._primaries = PrimaryChooser(self._random, nodes.slots.range_of)
         self._in_flight: set[asyncio.Timeout] = set()
         self._probes: dict[tuple[HttpClient, bool], asyncio.Task[bool]] = {}
 
@@ -104,25 +138,33 @@ class RequestSender:
         )
 
     async def request(
-        self, method: str, path: str, key: str, headers: Mapping[str, str], body: bytes, start_index: int | None = None
+        self,
+        method: str,
+        path: str,
+        key: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        start_index: int | None = None,
+        own_key: str | None = None,
     ) -> ClientResponse:
-        """Send a request, retrying on other nodes until one gives a definite response or the timeout expires.
+        """Send a request, retrying on other nodes until its outcome is known or the timeout expires.
 
         `key` is the object's key, and is empty for a transaction or a listing. `start_index` selects the first node to
         try for a read that needs no leader. With `None`, the request goes to the node that responded last. The leader
-        of the request's shard, if it is known, takes precedence over both.
+        of the request's shard, if it is known, takes precedence over both. `own_key` is the caller's idempotency key.
         """
         if self._nodes.is_closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._timeout_s
-        request_id, attempts, backoff_s = self._new_request_id(), 0, INITIAL_BACKOFF_S
+        deadline_s, attempts, backoff_s = loop.time() + self._timeout_s, 0, INITIAL_BACKOFF_S
+        request = _Request(method, path, key, body, own_key)
+        request.id, retries = own_key or self._new_request_id(request), request.retries
         last_error: QuorateError = Unavailable("no node could be contacted in time")
-        may_have_executed, reported_outage = False, ""
+        reported_outage = ""
         # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
         while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
             attempts += 1
-            slot = _slot_of(method, key, body, request_id) if self._nodes.slots and attempts == 1 else None
+            slot = request.slot() if self._nodes.slots and attempts == 1 else None
             node = self._nodes.choose(slot, start_index if attempts == 1 else None)
             node_timeout_s = min(remaining_s - self._margin_s, MAX_TIMEOUT_S)
             if start_index is not None and attempts < len(self._nodes):
@@ -132,9 +174,9 @@ class RequestSender:
                 **(REQUIRE_LEADER if start_index is None else {}),
                 **self._nodes.auth_headers,
                 "content-type": "application/json",
-                "idempotency-key": request_id,
+                "idempotency-key": request.id,
                 # Marks the request as a retry only if an earlier attempt may have been executed.
-                "quorate-attempt": "2" if may_have_executed else "1",
+                "quorate-attempt": "2" if retries.is_in_doubt else "1",
                 "quorate-timeout": f"{node_timeout_s:.3f}",
             }
             try:
@@ -142,40 +184,49 @@ class RequestSender:
             except OSError as error:  # includes TimeoutError
                 self._nodes.avoid(node)
                 last_error = _connection_error(node, error, reported_outage)
-                may_have_executed |= _was_sent(error)
+                retries.on_no_response(was_sent=_was_sent(error))
             else:
+                self._nodes.discover_if_due(node, loop.time())  # Even a node without a leader knows the other nodes.
                 if response.status == 200:
-                    self._nodes.discover_if_due(node, loop.time())
+                    if request.is_transaction:
+                        self._learn_key_parameter(path, response)
                     return response
                 problem = parse_problem(response)
-                last_error = error_from_problem(problem)
-                if problem.code == "too_old" and problem.now_ms:
-                    if may_have_executed:
-                        break  # the cluster no longer has the earlier attempt's result
-                    # This machine's clock is wrong, or no node was reachable for a minute.
-                    self._clock_offset_ms = problem.now_ms - _now_ms()
-                    request_id = self._new_request_id()
+                last_error, reported_outage = error_from_problem(problem), problem.detail
+                if self._prepare_retry(request, problem, last_error) is NextStep.CORRECT_CLOCK:
                     continue
-                if problem.error == NO_DEDUPLICATION:  # The cluster's class is eventually consistent, unlike ours.
-                    raise _unknown_eventual_write(method, path, "the first attempt was not confirmed")
-                if problem.code not in ("unavailable", "unknown") or problem.error == TASK_GONE:
-                    raise last_error
-                may_have_executed |= problem.code == "unknown"
-                reported_outage = problem.detail
                 if slot is not None:
                     self._nodes.slots.on_unavailable(slot)
-                self._nodes.discover_if_due(node, loop.time())  # a node without a leader still knows the other nodes
             if start_index is None or attempts > 1:
                 self._nodes.fail_over()
             if attempts >= len(self._nodes):
                 await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
-        if may_have_executed and method != "GET":
-            reason = _without_outcome(str(last_error))
-            raise OutcomeUnknown(
-                f"{method} {path}: no response within {self._timeout_s:g} s ({reason})"
-            ) from last_error
+        if retries.is_in_doubt:
+            raise request.unknown_outcome(f"no response within {self._timeout_s:g} s", last_error) from last_error
         raise last_error
+
+    def _prepare_retry(self, request: _Request, problem: ProblemBody, error: QuorateError) -> NextStep:
+        """Raise the request's final error if there is one. Otherwise, replace the request id if that helps."""
+        step = request.retries.on_problem(problem)
+        if step is NextStep.RAISE:
+            raise error
+        if step is NextStep.GIVE_UP:
+            if problem.error == NO_DEDUPLICATION:
+                raise _unknown_eventual_write(request.method, request.path, "the first attempt was not confirmed")
+            raise request.unknown_outcome("the cluster cannot tell whether it was executed", error) from error
+        if step is NextStep.CORRECT_CLOCK:
+            self._clock_offset_ms = problem.now_ms - _now_ms()
+        elif step is NextStep.CHANGE_PRIMARY:
+            request.failed_primaries[primary_slot(request.body, request.id)] = problem.shard
+        if step is not NextStep.RETRY:
+            request.id = self._new_request_id(request)
+        return step
+
+    def _learn_key_parameter(self, path: str, response: ClientResponse) -> None:
+        _, has_key, parameter = response.headers.get("quorate-shard", "").partition("; key=")
+        if has_key:
+            self._primaries.learn(path, unquote(parameter))
 
     async def request_eventual(
         self, method: str, path: str, key: str, level: str | None, body: bytes
@@ -307,15 +358,16 @@ class RequestSender:
         else:
             self._nodes.avoid(attempt.node)  # Only this node can report the outcome, so keep waiting for it.
 
-    def _new_request_id(self) -> str:
-        return make_request_id(_now_ms() + self._clock_offset_ms, self._random.getrandbits(64))
+    def _new_request_id(self, request: _Request) -> str:
+        slot = None
+        if request.is_transaction:
+            slots, failed = self._nodes.slots, request.failed_primaries
 
+            def is_untried(slot: int) -> bool:
+                return slot not in failed and not (slots and slots.shard_of(slot) in failed.values())
 
-def _slot_of(method: str, key: str, body: bytes, request_id: str) -> int | None:
-    """Return the slot whose shard executes a request, or None for a listing, which involves all shards."""
-    if key:
-        return key_slot(key)
-    return primary_slot(body, request_id) if method == "POST" else None
+            slot = self._primaries.choose(request.path, request.body, is_untried)
+        return make_request_id(_now_ms() + self._clock_offset_ms, self._random.getrandbits(64), slot)
 
 
 def _connection_error(node: HttpClient, error: OSError, reported_outage: str) -> Unavailable:

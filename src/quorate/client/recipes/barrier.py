@@ -91,6 +91,6 @@ class Barrier(SyncWrapper[AsyncBarrier]):
         ```
     """
 
-    close = blocking(AsyncBarrier.close)
-    open = blocking(AsyncBarrier.open)
+    close = blocking(AsyncBarrier.close, is_write=True)
+    open = blocking(AsyncBarrier.open, is_write=True)
     wait = blocking(AsyncBarrier.wait)

@@ -336,5 +336,5 @@ class Config(SyncWrapper[AsyncConfig], _SettingsMapping):
         assert self.current is not None
         return self._wrapped.on_change(callback)
 
-    set = blocking(AsyncConfig.set)
-    update = blocking(AsyncConfig.update)
+    set = blocking(AsyncConfig.set, is_write=True)
+    update = blocking(AsyncConfig.update, is_write=True)

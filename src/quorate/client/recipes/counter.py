@@ -91,5 +91,5 @@ class Counter(SyncWrapper[AsyncCounter]):
         ```
     """
 
-    add = blocking(AsyncCounter.add)
+    add = blocking(AsyncCounter.add, is_write=True)
     value = blocking(AsyncCounter.value)

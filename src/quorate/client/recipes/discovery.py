@@ -33,7 +33,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.prefix_cache import Keys, wait_for_prefix, watch_prefix
 from quorate.client.shared.values import decode_key, encode_value, prefix_range_end
-from quorate.errors import ClientClosed, NotAcquired, QuorateError, Refused
+from quorate.errors import ClientClosed, NotAcquired, OutcomeUnknown, QuorateError, Refused
 from quorate.net.wire.etcd.etcd_pb2 import RangeRequest
 
 LOG: Final = logging.getLogger("quorate.client.services")
@@ -112,9 +112,15 @@ class AsyncRegistration:
             Refused: The registry was not changed.
             OutcomeUnknown: The response was lost, so the registry may have been changed.
         """
-        self._value |= details
+        before = self._value
+        after = self._value = before | details
         if self._maintenance_task is not None:
-            await self._write_key()
+            try:
+                await self._write_key()
+            except Refused:
+                if self._value is after:
+                    self._value = before  # Otherwise, the next write would publish the refused details.
+                raise
 
     async def close(self) -> None:
         """Remove the instance from the registry. Closing a closed registration does nothing."""
@@ -140,13 +146,20 @@ class AsyncRegistration:
     async def _write_key(self) -> None:
         """Write the instance's key, opening a new session if necessary."""
         async with self._write_lock:
+            ambiguous_error: OutcomeUnknown | None = None
             while True:
-                session = await self._context.sessions.get_shared(self._ttl_s)
-                self._claim = Claim(self._context.etcd, session, self._key, self._prefix, 1)
                 try:
+                    session = await self._context.sessions.get_shared(self._ttl_s)
+                    self._claim = Claim(self._context.etcd, session, self._key, self._prefix, 1)
                     await self._claim.enqueue(encode_value(self._value))
-                except SessionEnded:
+                except SessionEnded as error:
+                    if isinstance(error.__cause__, OutcomeUnknown):
+                        ambiguous_error = error.__cause__
                     await asyncio.sleep(RETRY_DELAY_S)
+                except Refused as error:
+                    if ambiguous_error is None:
+                        raise
+                    raise ambiguous_error from error  # Other clients may have seen the earlier session's write.
                 else:
                     return
 
@@ -181,7 +194,7 @@ class Registration(SyncWrapper[AsyncRegistration]):
     survives_fork = False
 
     open = blocking(AsyncRegistration.open)
-    update = blocking(AsyncRegistration.update)
+    update = blocking(AsyncRegistration.update, is_write=True)
     close = blocking(AsyncRegistration.close)
 
     @property

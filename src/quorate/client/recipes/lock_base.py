@@ -400,7 +400,7 @@ class BaseLock(SyncWrapper[H]):
 
     holders = blocking(AsyncBaseLock.holders)
     waiters = blocking(AsyncBaseLock.waiters)
-    force_release = blocking(AsyncBaseLock.force_release)
+    force_release = blocking(AsyncBaseLock.force_release, is_write=True)
 
     @property
     def held(self) -> bool:

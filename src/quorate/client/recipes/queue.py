@@ -438,12 +438,12 @@ class Queue(SyncWrapper[AsyncQueue]):
         ```
     """
 
-    put = blocking(AsyncQueue.put)
-    _put_many = blocking(AsyncQueue.put_many)
+    put = blocking(AsyncQueue.put, is_write=True)
+    _put_many = blocking(AsyncQueue.put_many, is_write=True)
     counts = blocking(AsyncQueue.counts)
     dead_letters = blocking(AsyncQueue.dead_letters)
-    retry = blocking(AsyncQueue.retry)
-    discard = blocking(AsyncQueue.discard)
+    retry = blocking(AsyncQueue.retry, is_write=True)
+    discard = blocking(AsyncQueue.discard, is_write=True)
 
     def put_many(
         self,

@@ -155,4 +155,4 @@ class Limiter(SyncWrapper[AsyncLimiter]):
         ```
     """
 
-    hit = blocking(AsyncLimiter.hit)
+    hit = blocking(AsyncLimiter.hit, is_write=True)

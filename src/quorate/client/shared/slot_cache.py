@@ -61,16 +61,23 @@ class SlotCache:
 
     def leader_of(self, slot: int) -> HttpClient | None:
         """Return the node that leads the slot's shard, or None if it is unknown or unreachable."""
-        leader = self._leaders.get(self._shard_of(slot))
+        leader = self._leaders.get(self.shard_of(slot))
         return None if leader is None else self._reachable.get(leader)
 
     def replica_of(self, slot: int) -> HttpClient | None:
         """Return a node that holds a replica of the slot, or None if it is unknown or unreachable."""
-        replica = self._replicas.get(self._shard_of(slot))
+        replica = self._replicas.get(self.shard_of(slot))
         return None if replica is None else self._reachable.get(replica)
 
-    def _shard_of(self, slot: int) -> int:
-        return self._map.slots[bisect_right(self._map.slots, slot, key=_START) - 1][2]
+    def shard_of(self, slot: int) -> int:
+        return self._find(slot)[2]
+
+    def range_of(self, slot: int) -> tuple[int, int]:
+        """Return the start and the end of a range around a slot that is known to belong to one shard."""
+        return self._find(slot)[:2] if self else (slot, slot + 1)
+
+    def _find(self, slot: int) -> tuple[int, int, int]:
+        return self._map.slots[bisect_right(self._map.slots, slot, key=_START) - 1]
 
     def without_dropped_shards(self, token: SessionToken) -> SessionToken:
         return token.without_dropped(self._map.version, self._shards) if self else token
@@ -89,7 +96,7 @@ class SlotCache:
 
     def on_unavailable(self, slot: int) -> None:
         """Forget the leader of a shard that could not serve a request."""
-        self._leaders.pop(self._shard_of(slot), None)
+        self._leaders.pop(self.shard_of(slot), None)
 
     def avoid(self, node: HttpClient) -> None:
         """Avoid a node until a refresh reaches it again."""

@@ -222,7 +222,8 @@ class ZooKeeperKVClient:
         with translate_errors(self._path(prefix)):
             # Requests are executed in the order in which they are sent, so children are deleted first.
             results = await asyncio.gather(*map(self._client.delete, reversed(paths)), return_exceptions=True)
-            for error in results:
+            # A lost response takes precedence, because a rejection would claim that nothing was deleted.
+            for error in sorted(results, key=lambda result: not isinstance(result, ConnectionLoss)):
                 if isinstance(error, BaseException) and not isinstance(error, NoNode):
                     raise error
         return sum(error is None for error in results)

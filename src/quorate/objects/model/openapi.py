@@ -82,6 +82,7 @@ class Problem(msgspec.Struct):
     shard: Annotated[int, msgspec.Meta(description="The shard that did not serve the request")] | msgspec.UnsetType = (
         msgspec.UNSET
     )
+    recorded: Annotated[bool, msgspec.Meta(description="No attempt with this idempotency key can take effect")] = False
     arguments: Annotated[list[Any], msgspec.Meta(description="The arguments of an `ObjectError`")] = []
     attributes: Annotated[dict[str, Any], msgspec.Meta(description="The attributes of an `ObjectError`")] = {}
 

@@ -41,6 +41,8 @@ UNKNOWN_TARGET: Final = "Unknown"
 """The `Problem.name` for a class, method or transaction that does not exist."""
 NO_DEDUPLICATION: Final = "NoDeduplication"
 """The `Problem.name` for a write to an eventually consistent object that may be a retry, and is therefore rejected."""
+REQUEST_REUSED: Final = "RequestReused"
+"""The `Problem.name` for a request whose id belongs to another request or caller."""
 
 
 class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):

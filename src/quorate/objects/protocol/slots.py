@@ -2,31 +2,33 @@
 
 A key's slot is computed as in Redis Cluster: the CRC16 (XMODEM) of the key, modulo 16,384. If the key contains a *hash
 tag* such as `{ann}`, only the tag is hashed, so that related objects can share a slot. The class is not hashed.
+
+A transaction has a *primary slot*, whose shard decides it and caches its result. Every attempt of a request must find
+the same one, so `primary_slot` depends only on the request id and on the JSON value of the arguments. A client or node
+that generates the id can name a slot in it, which `PrimaryChooser` selects.
 """
 
 from __future__ import annotations
 
-import re
 from binascii import crc_hqx
+from collections.abc import Callable, Collection, Iterator
 from functools import cache
-from itertools import product
-from typing import Final
+from itertools import chain, islice, product
+from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.random_source import RandomSource
+from quorate.objects.protocol.request_id import named_slot
+
 SLOT_COUNT: Final = 16_384
 
-_NEXT_STRING_WITH_BRACE: Final = re.compile(
-    rb'(?>(?:[^"]++|"(?>(?:[^"\\{]++|\\[^u]|\\u(?!007[bB]))*)")*)("(?>(?:[^"\\]++|\\.)*)")', re.DOTALL
-)
-"""Skips JSON text up to the next string that contains an opening brace, and captures that string.
+MAX_SEARCHED_VALUES: Final = 10_000
+"""Bounds the nested values of a transaction's arguments that are searched for keys, and so the time for routing."""
+MAX_CANDIDATES: Final = 32
+"""`PrimaryChooser` offers at most this many slots of hash tags, of other strings, and at random."""
 
-It uses atomic groups, because Python before 3.11.5 mismatches possessive groups, and all nodes must find the same slot.
-"""
-MAX_TAG_CANDIDATES: Final = 100
-"""Only this many strings with an opening brace are decoded in the search for a hash tag."""
-MAX_TAG_SEARCH_BYTES: Final = 16 << 10
-"""Only this much of a transaction's arguments is searched for a hash tag, to bound the time that routing takes."""
+_decode_object: Final = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 def hash_tag(key: str) -> str:
@@ -44,21 +46,83 @@ def key_slot(key: str) -> int:
 def primary_slot(arguments: bytes, request_id: str) -> int:
     """Return the slot whose shard decides a transaction and caches its result.
 
-    It is the slot of the first hash tag in a string of the JSON arguments, and otherwise that of the request id. It
-    depends only on the request, because a retry may touch other objects and must still find the first attempt's result.
+    It is the slot that the request id names, else that of a hash tag in the JSON arguments, else that of the id itself.
+    Among the least deeply nested tags, the smallest counts, because a retry may list members and sets in another order.
     """
+    if (slot := named_slot(request_id)) is not None:
+        return slot % SLOT_COUNT
     if arguments.find(b"{", 1) > 0 or b"\\u007" in arguments:
-        position = 0
-        for _ in range(MAX_TAG_CANDIDATES):
-            if (match := _NEXT_STRING_WITH_BRACE.match(arguments, position, MAX_TAG_SEARCH_BYTES)) is None:
-                break
-            position = match.end()
-            try:
-                if hash_tag(text := msgspec.json.decode(match[1], type=str)):
-                    return key_slot(text)
-            except (msgspec.DecodeError, UnicodeDecodeError):
-                break  # The worker reports invalid arguments.
+        for strings in _strings_by_depth([*_parse_arguments(arguments).values()]):
+            if tags := [tag for tag in map(hash_tag, strings) if tag]:
+                return key_slot(min(tags))
     return key_slot(request_id)
+
+
+class PrimaryChooser:
+    """Chooses the primary slot that a generated request id names, preferably on a shard that the transaction uses.
+
+    That saves a participant, and the transaction does not depend on an unrelated shard. Only running the transaction
+    shows which objects it uses. The chooser therefore starts with the guess that any string argument may be a key, and
+    learns from the results (`find_key_parameter`).
+    """
+
+    def __init__(self, random: RandomSource, range_of: Callable[[int], tuple[int, int]]) -> None:
+        """`range_of` returns a half-open range around a slot, all of which belongs to that slot's shard."""
+        self._random = random
+        self._range_of = range_of
+        self._key_parameters: dict[str, str] = {}
+
+    def learn(self, transaction: str, key_parameter: str) -> None:
+        self._key_parameters[transaction] = key_parameter
+
+    def choose(self, transaction: str, arguments: bytes, is_available: Callable[[int], bool]) -> int:
+        """Return the best slot that is available, or the best of all if none is."""
+        candidates = self._candidates(transaction, arguments)
+        best = next(candidates)
+        return next(filter(is_available, chain([best], candidates)), best)
+
+    def _candidates(self, transaction: str, arguments: bytes) -> Iterator[int]:
+        values = _parse_arguments(arguments)
+        strings = _strings([*values.values()])
+        yield from map(key_slot, islice(filter(hash_tag, strings), MAX_CANDIDATES))
+        if (parameter := self._key_parameters.get(transaction)) is not None:
+            strings = _strings([values.get(parameter)])
+        for key in strings[:MAX_CANDIDATES]:
+            # Generated keys fall in the primary slot. If they all joined a popular key, no reshard could divide them.
+            yield self._random.randrange(*self._range_of(key_slot(key)))
+        for _ in range(MAX_CANDIDATES):
+            yield self._random.randrange(0, SLOT_COUNT)
+
+
+def find_key_parameter(arguments: bytes, keys: Collection[str]) -> str:
+    """Return the first parameter whose first string is one of these object keys, or an empty string."""
+    for name, value in _parse_arguments(arguments).items():
+        if (strings := _strings([value])) and strings[0] in keys:
+            return name
+    return ""
+
+
+def _parse_arguments(arguments: bytes) -> dict[str, Any]:
+    try:
+        return _decode_object(arguments)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return {}  # The worker reports invalid arguments.
+
+
+def _strings(values: list[Any]) -> list[str]:
+    return [*chain.from_iterable(_strings_by_depth(values))]
+
+
+def _strings_by_depth(values: list[Any]) -> Iterator[list[str]]:
+    """Yield the strings and member names at each depth. A depth is searched in full or not at all, in any order."""
+    budget = MAX_SEARCHED_VALUES
+    while values:
+        yield [value for value in values if type(value) is str]
+        containers = [value for value in values if type(value) in (list, dict)]
+        budget -= sum(map(len, containers))
+        if budget < 0:
+            return
+        values = [child for each in containers for child in (each if type(each) is list else (*each, *each.values()))]
 
 
 def extend_to_slot(prefix: str, slot: int) -> str:

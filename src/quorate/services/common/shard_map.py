@@ -87,6 +87,11 @@ class ShardMap(msgspec.Struct, frozen=True, array_like=True):
     def owner(self, slot: int) -> ShardId:
         return _range_of(self.ranges, slot).shard
 
+    def range_of(self, slot: int) -> tuple[int, int]:
+        """Return the start and the end of the range that contains a slot."""
+        slots = _range_of(self.ranges, slot)
+        return slots.start, slots.end
+
     def slot_counts(self) -> dict[ShardId, int]:
         """Return the number of slots that each shard owns."""
         counts = dict.fromkeys(self.groups, 0)

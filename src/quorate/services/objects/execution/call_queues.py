@@ -42,6 +42,7 @@ from quorate.services.objects.execution.result import (
     locked_reason,
     outcome_unknown,
     over_quota,
+    recorded,
     replay_cached_result,
     request_id_reused,
     session_token,
@@ -56,6 +57,7 @@ from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
     Task,
+    canonical_json,
     object_key,
     parse_object_key,
     request_fingerprint,
@@ -91,6 +93,7 @@ class QueuedCall:
         "call",
         "caller",
         "deadline_ms",
+        "in_doubt",
         "is_retry",
         "on_result",
         "other_callers",
@@ -119,6 +122,8 @@ class QueuedCall:
         """Whether an earlier attempt may still be in flight. If so, the result is cached even if the call fails or
         changes nothing.
         """
+        self.in_doubt = False
+        """Whether this leader has proposed a commit of the call without learning its outcome."""
         self.target = target
         self.call = call
         self.result_key = result_key
@@ -141,7 +146,7 @@ class QueuedCall:
         self.is_retry = self.is_retry or other.is_retry
 
     def _content(self) -> tuple[ObjectName, str, bytes, bytes]:
-        return self.target, self.call.method, self.call.arguments, self.task_id
+        return self.target, self.call.method, canonical_json(self.call.arguments), self.task_id
 
     def respond(self, result: RequestResult) -> None:
         """Send the result to all waiting callers."""
@@ -232,7 +237,7 @@ class _Batch:
     def on_outcome_unknown(self) -> None:
         # If the commit was applied, the retry finds the cached results in the store and returns them.
         for queued in self.calls:
-            queued.is_retry = True
+            queued.is_retry = queued.in_doubt = True
         self.call_queues.retry_batch(self)
 
 
@@ -483,7 +488,7 @@ class CallQueues:
             )
             self._respond(queued, replay_cached_result(cached[1], token, fingerprint, queued.call.caller))
         elif not self._store.results.is_in_window(queued.result_key):
-            self._respond(queued, too_old(self._store, self._group.wall_ms()))
+            self._respond(queued, outcome_unknown() if queued.in_doubt else too_old(self._store, self._group.wall_ms()))
         else:
             return False
         return True
@@ -502,10 +507,13 @@ class CallQueues:
         if failure is not None:
             if len(batch.calls) > 1:
                 self._retry_unbatched(batch)
-            else:
+                return
+            if not batch.calls[0].is_retry or batch.calls[0].task_id or not _is_call_failure(failure):
                 self._respond(batch.calls[0], failure)
                 self._finish_batch(batch)
-            return
+                return
+            # An earlier attempt may still succeed, unless this failure is cached.
+            response = msgspec.structs.replace(response, results=(CallResult(problem=failure.problem),), state=None)
         batch.results = response.results
         if response.state is not None:
             batch.changed_result = response
@@ -600,7 +608,7 @@ class CallQueues:
     def _reject_if_too_old(self, queued: QueuedCall, key: bytes) -> bool:
         if queued.result_key != key:
             return False
-        self._respond(queued, too_old(self._store))
+        self._respond(queued, outcome_unknown() if queued.in_doubt else too_old(self._store))
         return True
 
     def on_commit_rejected(self, batch: _Batch, reason: RejectReason) -> None:
@@ -632,7 +640,9 @@ class CallQueues:
         token = session_token(self._store, self._group)
         self.executed_count += len(batch.calls)
         for queued, call_result in zip(batch.calls, batch.results, strict=True):
-            if queued.is_retry and queued not in batch.cached_calls and not queued.task_id:
+            if call_result.problem is not None and queued in batch.cached_calls:
+                self._respond(queued, RequestResult(call_result.value, recorded(call_result.problem), token))
+            elif queued.is_retry and queued not in batch.cached_calls and not queued.task_id:
                 # A retry arrived after the call ran. Run it again, so that its result is cached.
                 batch.queue.waiting.append(queued)
             else:
@@ -670,6 +680,11 @@ def check_batch_result(response: BatchResult) -> RequestResult | None:
     elif task_count > MAX_TASKS_PER_COMMIT:
         failure = too_large(f"a method can schedule at most {MAX_TASKS_PER_COMMIT} tasks")
     return failure
+
+
+def _is_call_failure(failure: RequestResult) -> bool:
+    """Return whether a batch's error is caused by its calls, and not by a temporary condition of the service."""
+    return failure.problem is not None and failure.problem.code in ("failed", "too_long", "too_large")
 
 
 def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commit | None:

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.messages import REQUEST_REUSED, UNKNOWN_TARGET, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import ConsistencyLevel, Group
 from quorate.services.common.shard_map import ShardId
@@ -29,6 +29,8 @@ WRONG_SHARD: Final = "wrong_shard"
 """The `Problem.code` with which a shard makes the forwarder look for a slot's owner. Clients never see these two."""
 MAYBE_EXECUTED: Final = "MaybeExecuted"
 """The `Problem.name` of a `WRONG_SHARD` refusal if the request may have taken effect before its slot moved."""
+_RECORDED: Final = b'{"recorded":true'
+"""The start of the `Problem.details` of a recorded error."""
 
 
 class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -55,6 +57,8 @@ class RequestResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The maximum staleness of the state when the request arrived, or None if it is unknown."""
     revision: int = 0
     """The revision of the object whose fields were read. It is 0 for a missing object and for a method call."""
+    key_parameter: str | None = None
+    """The `find_key_parameter` of a transaction that has succeeded, if its request id names the primary slot."""
 
 
 def session_token(store: ObjectsStore, group: Group) -> SessionToken:
@@ -87,9 +91,29 @@ async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
 def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int, caller: str | None) -> RequestResult:
     """Return the cached result for a retry, or an error if the id was used for a different request or caller."""
     cached = msgspec.msgpack.decode(data, type=CachedResult)
-    if cached.fingerprint != fingerprint or cached.caller != caller:
+    if cached.caller != caller:
         return request_id_reused()
-    return RequestResult(cached.value, cached.problem, token if cached.token is None else token.merge(cached.token))
+    if cached.fingerprint != fingerprint:
+        # The other request's result excludes this one, unless it has replaced this one's in a slot move.
+        rejection = request_id_reused()
+        return rejection if cached.slot is None else RequestResult(problem=recorded(rejection.problem))
+    token = token if cached.token is None else token.merge(cached.token)
+    return RequestResult(cached.value, recorded(cached.problem), token)
+
+
+def recorded(problem: Problem | None) -> Problem | None:
+    """Mark an error as the request's cached result, which proves that no attempt of the request can take effect.
+
+    Any other error describes only the attempt that received it.
+    """
+    if problem is None:
+        return None
+    rest = b"}" if problem.details == b"{}" else b"," + problem.details[1:]
+    return msgspec.structs.replace(problem, details=_RECORDED + rest)
+
+
+def is_recorded(problem: Problem) -> bool:
+    return problem.details.startswith(_RECORDED)
 
 
 def object_path(key: bytes) -> str:
@@ -113,7 +137,7 @@ def too_old(store: ObjectsStore, wall_ms: int = 0) -> RequestResult:
 
 def request_id_reused() -> RequestResult:
     message = "not executed: this request id (idempotency-key) was already used for a different request; use a new id"
-    return _error_result("invalid", "RequestReused", message)
+    return _error_result("invalid", REQUEST_REUSED, message)
 
 
 def too_large(message: str) -> RequestResult:

@@ -195,9 +195,9 @@ def parse_seconds(name: str, text: str, max_s: float) -> float:
 
 
 def encoding_failure_response(result: object, error: Exception) -> Response:
-    """Log that a result could not be encoded, and return a 500 response."""
+    """Log that a result could not be encoded, and return an error. The request may have taken effect."""
     _log.error("cannot build a response for %r", result, exc_info=error)
-    return problem_response(Problem("failed", type(error).__name__, "cannot build the response; see the node's log"))
+    return problem_response(Problem("unknown", type(error).__name__, "cannot build the response; see the node's log"))
 
 
 def problem_response(problem: Problem, token: ClientToken = NO_CLIENT_TOKEN) -> Response:

@@ -28,6 +28,8 @@ consistency levels and retry rules of `http_eventual`.
 In a sharded service, a response for one object or transaction also says where to send the next such request:
 
     quorate-shard: 5; leader=2; map=17            the shard, its leader if that is known, and the slot map's version
+
+If the id of a transaction names its primary slot, the header ends with the `find_key_parameter`, as in `; key=source`.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from functools import lru_cache, partial, reduce
 from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final, Protocol
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from msgspec.structs import replace
 
@@ -388,7 +390,8 @@ class HttpListener:
         shard = self._locator.owner(slot)
         node = self._locator.find_leader(shard)
         leader = "" if node is None else f"; leader={node}"
-        header = "quorate-shard", f"{shard}{leader}; map={self._locator.map.version}"
+        key = "" if result.key_parameter is None else f"; key={quote(result.key_parameter)}"
+        header = "quorate-shard", f"{shard}{leader}; map={self._locator.map.version}{key}"
         return replace(response, headers=(*response.headers, header))
 
     def _complete_response(
@@ -396,7 +399,7 @@ class HttpListener:
     ) -> None:
         """Complete a pending response.
 
-        An encoding error becomes a 500 response, because the caller has other work to finish.
+        An encoding error becomes an error response, because the caller has other work to finish.
         """
         try:
             response = self._respond(result, token, slot)

@@ -12,6 +12,9 @@ In a sharded service, an attempt can be *refused*: the node is not the leader, t
 overloaded. The call is then sent again, to the slot's new shard if it has moved. Cached results move with their slot,
 so this is just another retry. A refused attempt cannot take effect, so it does not make the outcome unknown.
 
+A generated id names the primary slot of a transaction (`PrimaryChooser`). While no attempt can have been executed and
+that slot's shard has no leader, the id is replaced: by this node if it generated the id, and otherwise by the client.
+
 Calls with large arguments are forwarded a few at a time. Otherwise, if a hundred clients sent a megabyte each, all of
 that data would be in flight at once and would be resent whenever it was slow, which would saturate both nodes.
 """
@@ -26,8 +29,9 @@ from typing import Final
 from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.request_id import named_slot, naming_slot
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
-from quorate.objects.protocol.slots import key_slot, primary_slot
+from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.execution.call_queues import QueuedCall
 from quorate.services.objects.execution.result import (
@@ -35,6 +39,7 @@ from quorate.services.objects.execution.result import (
     REFUSED,
     WRONG_SHARD,
     RequestResult,
+    is_recorded,
     no_quorum_reason,
     outcome_unknown,
     refused,
@@ -169,17 +174,16 @@ class RequestIdGenerator:
         self._last_offset_ms = 0
         """The latest estimate, which is used for the shards that have none."""
 
-    def generate(self, shard: ShardId | None) -> tuple[str, bytes]:
-        """Return a new request id and its result key. `shard` is None if the id itself will determine the shard."""
+    def generate(self, shard: ShardId, primary: int | None = None) -> tuple[str, bytes]:
+        """Return a new request id for a shard, and its result key. The id names the `primary` slot, if one is given."""
         self._count += 1
-        if shard is None:
-            timestamp_ms = self._host.wall_ms() + self._last_offset_ms
-        else:
-            timestamp_ms = self._host.wall_ms() + self._clock_offsets_ms.get(shard, self._last_offset_ms)
-            local = self._locator.local.get(shard)
-            if local is not None:
-                timestamp_ms = local.store.valid_timestamp_ms(timestamp_ms)
+        timestamp_ms = self._host.wall_ms() + self._clock_offsets_ms.get(shard, self._last_offset_ms)
+        local = self._locator.local.get(shard)
+        if local is not None:
+            timestamp_ms = local.store.valid_timestamp_ms(timestamp_ms)
         request_id = f"{timestamp_ms:013}-{self._process_tag}{self._count}"
+        if primary is not None:
+            request_id = naming_slot(request_id, primary)
         return request_id, timestamped_result_key(timestamp_ms, request_id)
 
     def correct_clock(self, shard: ShardId, result: RequestResult) -> bool:
@@ -204,6 +208,7 @@ class LeaderForwarder:
         self._last_call_id = host.random.randrange(0, 1 << 52)
         """Starts at a random value, so that responses to an earlier process of this node match no call."""
         self.request_ids: Final = RequestIdGenerator(host, locator)
+        self._primaries: Final = PrimaryChooser(host.random, lambda slot: locator.map.range_of(slot))
         self._pending: dict[int, _PendingCall] = {}
         self._routes: Final[dict[ShardId, _Route]] = {}
         self._delayed: dict[_PendingCall, None] = {}
@@ -241,15 +246,16 @@ class LeaderForwarder:
         is_retry: bool,
         ids_left: int,
     ) -> None:
-        shard: ShardId | None = None
-        if target.type_name or not self._locator.is_sharded:
-            shard = self._shard_of(target, call)
+        primary: int | None = None
+        if ids_left and not target.type_name and self._locator.is_sharded:
+            primary = self._primaries.choose(target.key, call.arguments, self._may_have_leader)
+        shard = self._shard_of(target, call) if primary is None else self._locator.owner(primary)
         if ids_left:
-            request_id, key = self.request_ids.generate(shard)
+            request_id, key = self.request_ids.generate(shard, primary)
             call = Call(call.method, call.arguments, request_id, "", call.caller)
         else:
             key = make_result_key(call.request_id)
-        route = self._route(self._shard_of(target, call) if shard is None else shard)
+        route = self._route(shard)
         self._last_call_id = call_id = self._last_call_id + 1
         pending = _PendingCall(call_id, route, target, call, key, deadline_ms, is_retry, on_result, ids_left)
         self._pending[call_id] = route.calls[call_id] = pending
@@ -258,6 +264,9 @@ class LeaderForwarder:
 
     def _shard_of(self, target: ObjectName, call: Call) -> ShardId:
         return self._locator.owner(request_slot(target, call)) if self._locator.is_sharded else FIRST_SHARD
+
+    def _may_have_leader(self, slot: int) -> bool:
+        return not self._locator.is_leaderless(self._locator.owner(slot))
 
     def _route(self, shard: ShardId) -> _Route:
         route = self._routes.get(shard)
@@ -302,11 +311,13 @@ class LeaderForwarder:
             if problem.code in (REFUSED, WRONG_SHARD):
                 self._on_refusal(pending, problem.code, problem.name == MAYBE_EXECUTED)
                 return
-            if pending.open_attempts > 1 and problem.code in ("too_old", "unavailable"):
-                # An earlier attempt may have been executed, and its result may have been evicted since.
+            if pending.open_attempts > 1 and problem.code != "unknown" and not is_recorded(problem):
+                # This error says nothing about the earlier attempts.
                 result = outcome_unknown()
             if self._locator.is_sharded:
                 result = with_shard(result, pending.route.shard)
+        elif result.key_parameter is not None:
+            self._primaries.learn(pending.target.key, result.key_parameter)
         self._complete(pending, result)
 
     def _on_refusal(self, pending: _PendingCall, code: str, maybe_executed: bool) -> None:
@@ -331,18 +342,28 @@ class LeaderForwarder:
 
     def _complete(self, pending: _PendingCall, result: RequestResult) -> None:
         """Deliver a call's result, or restart the call if its generated id was too old."""
+        self._remove(pending)
+        if pending.ids_left > 1 and self.request_ids.correct_clock(pending.route.shard, result):
+            self._restart(pending, pending.ids_left - 1)
+        else:
+            pending.on_result(result)
+
+    def _remove(self, pending: _PendingCall) -> None:
         del self._pending[pending.call_id]
         if self._delayed:
             self._delayed.pop(pending, None)
         self.deadlines.remove(pending, pending.deadline_ms / 1000)
         self._leave_route(pending)
-        if pending.ids_left > 1 and self.request_ids.correct_clock(pending.route.shard, result):
-            ids_left = pending.ids_left - 1
-            self._start(
-                pending.target, pending.call, pending.deadline_ms, pending.on_result, pending.is_retry, ids_left
-            )
-        else:
-            pending.on_result(result)
+
+    def _restart(self, pending: _PendingCall, ids_left: int) -> None:
+        """Start a removed call again with a new id. None of its attempts may have been executed."""
+        self._start(pending.target, pending.call, pending.deadline_ms, pending.on_result, pending.is_retry, ids_left)
+
+    def _needs_other_primary(self, pending: _PendingCall) -> bool:
+        """Return whether a transaction waits for a shard without a leader, although a new id could name another."""
+        if pending.target.type_name or pending.is_retry or pending.open_attempts or not self._locator.is_sharded:
+            return False
+        return named_slot(pending.call.request_id) is not None and self._locator.is_leaderless(pending.route.shard)
 
     def _leave_route(self, pending: _PendingCall) -> None:
         """Free the capacity that a call used, and send the queued large calls that now fit."""
@@ -405,7 +426,8 @@ class LeaderForwarder:
             token = response.sharded_token
             if token is None:
                 token = SessionToken(0, ((FIRST_SHARD, response.token),)) if response.token else NO_TOKEN
-            self._on_result(pending, response.attempt, RequestResult(response.value, response.problem, token))
+            result = RequestResult(response.value, response.problem, token, key_parameter=response.key_parameter)
+            self._on_result(pending, response.attempt, result)
 
     def on_topology_change(self) -> None:
         """Send the delayed calls at once if the slot map has changed, because their slots may have arrived."""
@@ -415,9 +437,18 @@ class LeaderForwarder:
 
     def _send_delayed(self) -> None:
         delayed, self._delayed = self._delayed, {}
+        locator = self._locator
         for pending in delayed:
-            if pending.call_id in self._pending:
-                self._reroute(pending)
+            if pending.call_id not in self._pending:
+                continue
+            self._reroute(pending)
+            shard, needs_other_primary = pending.route.shard, self._needs_other_primary(pending)
+            if needs_other_primary and not pending.ids_left:
+                self._complete(pending, shard_failure(shard, no_quorum_reason(shard)))
+            elif needs_other_primary and not all(map(locator.is_leaderless, locator.map.groups)):
+                self._remove(pending)
+                self._restart(pending, pending.ids_left)
+            else:
                 self._send(pending)
 
     def tick(self, now_ms: int) -> None:
@@ -456,7 +487,9 @@ class LeaderForwarder:
     def _respond(self, sender: NodeId, request: ForwardRequest, result: RequestResult) -> None:
         token = result.token
         if token.version or (token.indexes and token.indexes[-1][0] != FIRST_SHARD):
-            response = ForwardResponse(request.call_id, result.value, result.problem, 0, request.attempt, token)
+            response = ForwardResponse(
+                request.call_id, result.value, result.problem, 0, request.attempt, token, result.key_parameter
+            )
         else:
             index = token.indexes[0][1] if token.indexes else 0
             response = ForwardResponse(request.call_id, result.value, result.problem, index, request.attempt)

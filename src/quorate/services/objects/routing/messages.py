@@ -59,6 +59,7 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     attempt: int
     sharded_token: SessionToken | None = None
     """Any other session token."""
+    key_parameter: str | None = None
 
 
 class FindLeader(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

@@ -65,9 +65,27 @@ def key_timestamp_ms(key: bytes) -> int:
     return int.from_bytes(key[:TIMESTAMP_BYTES], "big")
 
 
+def _parse_float(text: str) -> float:
+    """Return a whole number as an integer, because JSON libraries differ in whether they write 3.0 or 3."""
+    number = float(text)
+    return int(number) if number.is_integer() and abs(number) < 1 << 63 else number
+
+
+_decode_json: Final = msgspec.json.Decoder(float_hook=_parse_float).decode
+_encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
+
+
+def canonical_json(text: bytes) -> bytes:
+    """Return the same text for all ways of ordering and formatting one JSON value. Invalid JSON stays unchanged."""
+    try:
+        return _encode_sorted(_decode_json(text))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return text
+
+
 def request_fingerprint(target: ObjectName, call: Call) -> int:
     """Return a checksum of a request's content, which distinguishes a retry from another request with the same id."""
-    return crc32(call.arguments, crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))
+    return crc32(canonical_json(call.arguments), crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))
 
 
 class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -24,7 +24,8 @@ import msgspec
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ObjectName, TransactionResult
-from quorate.objects.protocol.slots import primary_slot
+from quorate.objects.protocol.request_id import named_slot
+from quorate.objects.protocol.slots import find_key_parameter, primary_slot
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.commits import FutureWaiter, submit_commit
@@ -38,6 +39,7 @@ from quorate.services.objects.execution.result import (
     no_quorum_reason,
     outcome_unknown,
     over_quota,
+    recorded,
     replay_cached_result,
     shard_failure,
     too_large,
@@ -89,6 +91,7 @@ class _TransactionRequest:
         "conflict_key",
         "coordinator",
         "in_doubt",
+        "key_parameter",
         "may_forward",
         "must_cache_result",
         "needs_revision",
@@ -137,6 +140,8 @@ class _TransactionRequest:
         """The objects that the previous attempt read. The next attempt locks and prefetches them after a conflict."""
         self.in_doubt = is_retry
         """Whether the request may have taken effect, or still may."""
+        self.key_parameter: str | None = None
+        """See `RequestResult.key_parameter`."""
         self.needs_revision = False
         """The function reads `Object.revision`, so it cannot run on states whose commits are still in flight."""
 
@@ -220,6 +225,8 @@ class TransactionExecutor:
                 ):
                     outcome = await self._run_with_retries(txn)
                     if outcome is not None:
+                        if txn.key_parameter is not None and outcome.problem is None:
+                            return msgspec.structs.replace(outcome, key_parameter=txn.key_parameter)
                         return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
                     self._last_forwarded_ms[transaction] = now_ms
                 call = Call("", arguments, request_id, caller=caller)
@@ -324,10 +331,13 @@ class TransactionExecutor:
         response = await self._execute(txn, attempt, locks is not None)
         if self._must_forward(txn):
             raise AttemptFailed
-        if response is None:
-            return too_large(f"a transaction can read at most {MAX_OBJECTS} objects and {MAX_READ_BYTES >> 20} MiB")
-        if response.problem is None and (size_error := _check_size_limits(response)) is not None:
-            return size_error
+        if (size_error := _check_size_limits(response)) is not None:
+            if txn.task_id or not txn.must_cache_result:
+                return size_error
+            # An earlier attempt may still succeed, unless this failure is cached. It is valid without its reads.
+            attempt = TransactionAttempt(self._replica, self._worker, txn.coordinator, locks)
+            return await self._commit(txn, attempt, TransactionResult(0, problem=size_error.problem), locks)
+        assert response is not None
         if response.problem is None and (response.writes or response.tasks):
             return await self._commit(txn, attempt, response, locks)
         response = TransactionResult(response.work_id, response.value, response.problem)
@@ -368,6 +378,9 @@ class TransactionExecutor:
             raise AttemptFailed(next(key for key, version in attempt.reads.items() if isinstance(version, bytes)))
         for target in response.unused_prefetches:
             attempt.forget_read(target)
+        if key_slot is not None and named_slot(txn.request_id) is not None:
+            keys = {parse_object_key(key).key for key in (*attempt.reads, *attempt.remote_reads)}
+            txn.key_parameter = find_key_parameter(txn.arguments, keys)
         if response.problem is None and (attempt.prefetch_misses or response.unused_prefetches):
             self._predictor.learn(txn.transaction, txn.arguments, attempt.prefetch_misses, response.unused_prefetches)
         return response
@@ -448,7 +461,8 @@ class TransactionExecutor:
                 return too_old(self._store)
             raise AttemptFailed(conflicting_object(result))
         token = self._replica.session_token()
-        return RequestResult(response.value, response.problem, token.merge(txn.coordinator.token) if parts else token)
+        problem = response.problem if txn.task_id else recorded(response.problem)
+        return RequestResult(response.value, problem, token.merge(txn.coordinator.token) if parts else token)
 
     def _submit(self, txn: _TransactionRequest, command: Commit) -> asyncio.Future[ApplyResult | RejectReason | None]:
         waiter = FutureWaiter()
@@ -498,7 +512,12 @@ def _is_too_old(outcome: RequestResult) -> bool:
     return outcome.problem is not None and outcome.problem.code == "too_old"
 
 
-def _check_size_limits(response: TransactionResult) -> RequestResult | None:
+def _check_size_limits(response: TransactionResult | None) -> RequestResult | None:
+    """Return the error for an execution that exceeds a limit. `response` is None if it read too much."""
+    if response is None:
+        return too_large(f"a transaction can read at most {MAX_OBJECTS} objects and {MAX_READ_BYTES >> 20} MiB")
+    if response.problem is not None:
+        return None
     sizes = [len(write.state or b"") for write in response.writes]
     if len(sizes) > MAX_OBJECTS:
         return too_large(f"a transaction can write at most {MAX_OBJECTS} objects")

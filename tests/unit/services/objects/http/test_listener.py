@@ -263,9 +263,9 @@ def test_python_client_returns_typed_values_and_errors(client: quorate.Objects) 
     with pytest.raises(quorate.CallFailed, match=r"Jar\.smash raised RuntimeError"):
         client.call(Jar.smash, "other")
     with pytest.raises(quorate.InvalidCommand, match=r"Jar.put: missing a required argument: 'count'"):
-        client.call(Jar.put, "other")  # type: ignore[call-arg]
+        client.call(Jar.put, "other")  # type: ignore[call-overload]
     with pytest.raises(quorate.InvalidCommand, match=r"Expected `int`, got `str`"):
-        client.call(Jar.put, "other", "many")  # type: ignore[arg-type]
+        client.call(Jar.put, "other", "many")  # type: ignore[call-overload]
 
 
 def test_scheduled_call_is_executed(client: quorate.Objects) -> None:

@@ -1,6 +1,7 @@
 """Sends random method calls, transactions and reads to objects, and checks the responses and the final state.
 
-If a response is lost, the client retries the request with the same id, up to a random number of attempts.
+The production `RetryState` decides whether a request is retried, whether it keeps its id, and what its outcome is. The
+client gives up after a random number of attempts. Each retry has the members of its JSON arguments in another order.
 """
 
 from __future__ import annotations
@@ -8,10 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from random import Random
 from typing import Final
 
 import msgspec
 
+from quorate.client.objects.errors import parse_problem
+from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
 from quorate.lab.simulation.harness.workload import ClientWorld
@@ -20,18 +24,21 @@ from quorate.lab.simulation.workloads.objects.chores import CHORE_KEYS, CHORE_LO
 from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
 from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, TASKS, Reply, Request
 from quorate.lab.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
+from quorate.net.http1.client import ClientResponse
 from quorate.objects.protocol.messages import Problem
-from quorate.objects.protocol.request_id import make_request_id
+from quorate.objects.protocol.request_id import make_request_id, request_timestamp_ms
 from quorate.objects.protocol.session_token import NO_TOKEN
+from quorate.objects.protocol.slots import PrimaryChooser
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.api import ConsistencyLevel
+from quorate.services.objects.execution.result import shard_failure
+from quorate.services.objects.http.common import problem_response
 
 CALL_TIMEOUT_S: Final = 3.0
 """Longer than the frontend's deadline, so that the client normally receives the frontend's own timeout error."""
 HISTORY_KEY: Final = "history"
 MAX_ATTEMPTS: Final = 6
-NOT_APPLIED_CODES: Final = frozenset({"conflict", "unavailable"})
-"""The problem codes that guarantee that this attempt changed nothing."""
+RETRY_REJECTION_PROBABILITY: Final = 0.15
 RETRY_DELAY_S: Final = 0.1
 TASK_TIMEOUT_S: Final = 30.0
 """The time within which all scheduled tasks must run after the last fault."""
@@ -56,6 +63,7 @@ class WorkloadClient:
         """The newest version of each cell that this session has read or written."""
         self._clock_offset_ms = 0
         """How far the cluster's clock is ahead of this client's."""
+        self._primaries: Final = PrimaryChooser(world.random, lambda slot: (slot, slot + 1))
         self._last_key = self.cells[0]
         """The cell in the latest recorded response to a method call or transaction."""
 
@@ -67,8 +75,20 @@ class WorkloadClient:
     # --- writes --------------------------------------------------------------------------------
 
     def _new_request_id(self) -> str:
+        """Return the id of a `RequestRecord`. If it is opaque, it is also the caller's own idempotency key."""
+        return self._new_generated_id()
+
+    def _new_generated_id(self, slot: int | None = None) -> str:
         now_ms = int(self._world.wall_clock() * 1000) + self._clock_offset_ms
-        return make_request_id(max(now_ms, 0), self._world.random.getrandbits(64))
+        return make_request_id(max(now_ms, 0), self._world.random.getrandbits(64), slot)
+
+    def _new_transaction_id(self, request: Request) -> str:
+        """Return an id that usually names a primary slot, or no id, so that the node generates one."""
+        random = self._world.random
+        if (roll := random.random()) < 0.3:
+            return "" if roll < 0.1 else self._new_generated_id()
+        slot = self._primaries.choose(request.name, request.arguments, lambda slot: random.random() < 0.7)
+        return self._new_generated_id(slot)
 
     async def call_method(self) -> None:
         """Call a random method on a random cell."""
@@ -217,34 +237,57 @@ class WorkloadClient:
             self._history.chores.scheduled.add(record.id)
 
     async def _send_with_retries(self, record: RequestRecord, request: Request) -> Reply | None:
-        """Send the request, retrying with the same id, and return the result or the error that user code raised.
+        """Send the request, retrying as the Python client does, and return the result or the error of the user's code.
 
-        Return `None` after giving up. `record.was_rejected` then says whether the request certainly had no effect.
+        Return `None` otherwise. `record.was_rejected` then says whether the request certainly had no effect.
         """
         self._history.requests.append(record)
-        in_doubt = False
-        for attempt in range(self._world.random.randrange(1, MAX_ATTEMPTS)):
-            attempt_request = msgspec.structs.replace(request, request=record.id, again=in_doubt)
+        world, random = self._world, self._world.random
+        has_own_key, is_transaction = request_timestamp_ms(record.id) is None, not request.key
+        retries = RetryState(is_write=True, is_transaction=is_transaction, has_own_key=has_own_key)
+        request_id = record.id if has_own_key or not is_transaction else self._new_transaction_id(request)
+        for attempt in range(random.randrange(1, MAX_ATTEMPTS)):
+            arguments = _reorder_members(request.arguments, random) if attempt else request.arguments
             try:
-                reply = await self._send(attempt_request)
-            except Refused:
-                reply = None
-            except OutcomeUnknown:
-                reply, in_doubt = None, True
-            if reply is not None and (reply.problem is None or reply.problem.code == "object_error"):
-                self._world.coverage["requests retried"] += attempt > 0
-                return reply
-            if reply is not None and reply.problem is not None:
-                self._world.coverage[f"problem {reply.problem.code}"] += 1
-                if reply.problem.code == "too_old":
-                    now_ms = msgspec.json.decode(reply.problem.details, type=dict[str, int])["now_ms"]
-                    self._clock_offset_ms = now_ms - int(self._world.wall_clock() * 1000)
+                reply = await self._send_attempt(
+                    msgspec.structs.replace(request, arguments=arguments, request=request_id, again=retries.is_in_doubt)
+                )
+            except (Refused, OutcomeUnknown) as error:
+                retries.on_no_response(was_sent=isinstance(error, OutcomeUnknown))
+            else:
+                if reply.problem is None:
+                    world.coverage["requests retried"] += attempt > 0
+                    return reply
+                response = problem_response(reply.problem)
+                problem = parse_problem(ClientResponse(response.status, {}, response.body))
+                step = retries.on_problem(problem)
+                if step is NextStep.RAISE and problem.code == "object_error":
+                    return reply
+                world.coverage[f"problem {problem.code}"] += 1
+                if step is NextStep.RAISE:
+                    record.was_rejected = True
+                    return None
+                if problem.code == "too_old":
+                    self._clock_offset_ms = problem.now_ms - int(world.wall_clock() * 1000)
+                if step is NextStep.GIVE_UP:
                     break
-                in_doubt = in_doubt or reply.problem.code not in NOT_APPLIED_CODES
-            await asyncio.sleep(self._world.random.uniform(0, 2 * RETRY_DELAY_S))
-        record.was_rejected = not in_doubt
-        self._world.coverage["unknown outcomes"] += in_doubt
+                if step is not NextStep.RETRY:
+                    world.coverage["request ids replaced"] += 1
+                    request_id = self._new_transaction_id(request) if is_transaction else self._new_generated_id()
+            if not request_id and retries.may_have_executed:
+                break
+            await asyncio.sleep(random.uniform(0, 2 * RETRY_DELAY_S))
+        record.was_rejected = not retries.may_have_executed
+        world.coverage["unknown outcomes"] += retries.may_have_executed
         return None
+
+    async def _send_attempt(self, request: Request) -> Reply:
+        """Send an attempt of a write. Sometimes, reject it as a node's HTTP API or a proxy would."""
+        random = self._world.random
+        if random.random() >= (RETRY_REJECTION_PROBABILITY if request.again else 0.01):
+            return await self._send(request)
+        problem = random.choice([Problem("unauthorized", "BadRequest", ""), shard_failure(0, "no leader").problem])
+        return Reply(b"", problem, NO_TOKEN, None, 0)
 
     def _record_reply(self, record: RequestRecord, reply: Reply | None, counter: str) -> None:
         if reply is None:
@@ -393,6 +436,15 @@ async def _list_tasks(client: StateMachineClient) -> list[TaskInfo]:
         page = msgspec.json.decode(reply.result, type=TaskPage)
         tasks, after = tasks + page.tasks, page.next
     return tasks
+
+
+def _reorder_members(arguments: bytes, random: Random) -> bytes:
+    """Return the same JSON value with another order and formatting. A deletion has no arguments."""
+    if not arguments:
+        return arguments
+    members = [*msgspec.json.decode(arguments, type=dict[str, object]).items()]
+    random.shuffle(members)
+    return msgspec.json.format(msgspec.json.encode(dict(members)), indent=random.choice([-1, 0, 1]))
 
 
 def _versions_in_refusal(problem: Problem) -> dict[str, int]:

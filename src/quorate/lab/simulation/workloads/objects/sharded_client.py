@@ -29,6 +29,7 @@ from quorate.services.api import ConsistencyLevel
 TAGGED_CELLS: Final = ("{p}1", "{p}2", "{q}1", "{r}1", "{s}1")
 OPAQUE_ID_PROBABILITY: Final = 0.2
 DISCARD_PROBABILITY: Final = 0.04
+OWN_KEY_DISCARD_PROBABILITY: Final = 0.2
 MAX_DISCARD_DELAY_S: Final = 1.5
 MAX_READER_DELAY_S: Final = 0.02
 MAX_TIMER_S: Final = 0.4
@@ -57,7 +58,8 @@ class ShardedClient(WorkloadClient):
 
     async def _send(self, request: Request) -> Reply:
         random = self._world.random
-        if not request.request or random.random() >= DISCARD_PROBABILITY:
+        probability = OWN_KEY_DISCARD_PROBABILITY if request.request.startswith("opaque") else DISCARD_PROBABILITY
+        if not request.request or random.random() >= probability:
             return await super()._send(request)
         await random.choice(self._clients).call(msgspec.msgpack.encode(request))
         self._world.coverage["responses discarded"] += 1

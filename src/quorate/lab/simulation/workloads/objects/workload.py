@@ -53,7 +53,7 @@ OBJECTS: Final = SimulatedService(
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
-        *("dead letters retried", "tasks cancelled"),
+        *("dead letters retried", "tasks cancelled", "request ids replaced"),
     ),
     sharded_coverage=(
         *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),

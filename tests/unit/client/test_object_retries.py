@@ -1,0 +1,169 @@
+"""Tests what the objects client reports after a lost response, and callers' own idempotency keys."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate import crdt
+from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.objects.protocol.request_id import named_slot
+from quorate.objects.protocol.slots import key_slot
+
+
+class Overdrawn(quorate.ObjectError):
+    pass
+
+
+class Account(quorate.Object):
+    balance: int = 0
+
+    def add(self, amount: int, labels: frozenset[str] = frozenset()) -> int:
+        if self.balance + amount < 0:
+            raise Overdrawn
+        self.balance += amount
+        return self.balance
+
+    def charge(self, *, idempotency_key: str) -> str:
+        self.balance -= 1
+        return idempotency_key
+
+
+class Visits(quorate.EventualObject):
+    count: crdt.Counter
+
+    def visit(self) -> None:
+        self.count.increment()
+
+
+@quorate.transaction
+async def refund(t: quorate.Transaction, account: str, amount: int) -> int:
+    return (await t.get(Account, account)).add(amount)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[quorate.Server]:
+    with quorate.Server(objects=[Account, Visits, refund]) as server:
+        yield server
+
+
+def rejection(status: int, code: str, **fields: object) -> ClientResponse:
+    return ClientResponse(status, {}, json.dumps({"code": code, "detail": "rejected", **fields}).encode())
+
+
+def intercept(monkeypatch: pytest.MonkeyPatch, *steps: ClientResponse | None) -> list[str]:
+    """Answer writes with these responses, and return their ids. `None` executes a write and loses its response."""
+    send, ids = HttpClient.request, list[str]()
+
+    async def request(
+        node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes = b""
+    ) -> ClientResponse:
+        if method != "GET":
+            ids.append(headers["idempotency-key"])
+            if len(ids) <= len(steps):
+                if (response := steps[len(ids) - 1]) is not None:
+                    return response
+                await send(node, method, path, headers, body)
+                raise ConnectionResetError
+        return await send(node, method, path, headers, body)
+
+    monkeypatch.setattr(HttpClient, "request", request)
+    return ids
+
+
+@pytest.mark.parametrize(
+    "code", ["not_found", "unauthorized", "invalid", "too_large", "failed", "conflict", "object_error", "unavailable"]
+)
+def test_rejected_retry_does_not_hide_the_result(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch, code: str
+) -> None:
+    ids = intercept(monkeypatch, None, rejection(400, code, shard=1))
+    with quorate.Objects(server.objects) as bank:
+        assert bank.run(refund, code, 5) == 5
+    assert ids == ids[:1] * 3
+
+
+def test_outcome_is_unknown_unless_the_error_is_recorded(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch, quorate.Objects(server.objects) as bank, pytest.raises(Overdrawn):
+        intercept(patch, None)
+        bank.call(Account.add, "poor", -1)
+    intercept(monkeypatch, None, *[rejection(404, "not_found")] * 100)
+    with quorate.Objects(server.objects, timeout=0.5) as bank:
+        with pytest.raises(quorate.OutcomeUnknown):
+            bank.run(refund, "unknown", 5)
+        with pytest.raises(quorate.OutcomeUnknown):
+            bank.run(refund, "unknown", 5, idempotency_key="delivered-before")
+
+
+def test_primary_changes_while_no_attempt_was_executed(server: quorate.Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids = intercept(monkeypatch, rejection(503, "unavailable", shard=1))
+    with quorate.Objects(server.objects) as bank:
+        assert bank.run(refund, "moved", 5) == 5
+    assert named_slot(ids[0]) == key_slot("moved") != named_slot(ids[1])
+
+
+def test_write_in_flight_at_close_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    was_sent = threading.Event()
+
+    async def hang(*request: Any) -> None:
+        was_sent.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(HttpClient, "request", hang)
+    with ThreadPoolExecutor(1) as pool, quorate.Objects("127.0.0.1:1", timeout=60) as bank:
+        call = pool.submit(bank.call, Account.add, "closed", 1)
+        assert was_sent.wait(60)
+    assert isinstance(call.exception(), quorate.OutcomeUnknown)
+
+
+def test_own_key_takes_effect_once_across_clients(server: quorate.Server) -> None:
+    async def redeliver() -> None:
+        async with quorate.AsyncObjects(server.objects) as bank:
+            assert await bank.call(Account.add, "own", amount=1, idempotency_key="call") == 1
+            assert await bank.run(refund, amount=2, account="own", idempotency_key="run") == 3
+            assert await bank.with_options(idempotency_key="run").run(refund, "own", 2) == 3
+            await bank.delete(Account, "own", idempotency_key="delete")
+
+    with quorate.Objects(server.objects) as bank:
+        bank.delete(Account, "own", idempotency_key="delete")
+        assert bank.call(Account.add, "own", 1, idempotency_key="call") == 1
+        assert bank.run(refund, "own", 2, idempotency_key="run") == 3
+        asyncio.run(redeliver())
+        with pytest.raises(quorate.InvalidCommand, match="already used for a different request"):
+            bank.run(refund, "own", 9, idempotency_key="run")
+        assert bank.get(Account, "own").balance == 3
+
+
+def test_own_key_does_not_depend_on_the_order_of_a_set(server: quorate.Server) -> None:
+    pairs = (("a", str(number)) for number in range(1_000))
+    labels = next(pair for pair in pairs if [*frozenset(pair)] != [*frozenset(pair[::-1])])
+    with quorate.Objects(server.objects) as bank:
+        for order in (labels, labels[::-1]):
+            assert bank.call(Account.add, "set", 1, frozenset(order), idempotency_key="set") == 1
+
+
+def test_parameter_named_idempotency_key_belongs_to_the_method(server: quorate.Server) -> None:
+    with quorate.Objects(server.objects) as bank:
+        for _ in range(2):
+            assert bank.call(Account.charge, "twice", idempotency_key="a") == "a"
+            assert bank.with_options(idempotency_key="b").call(Account.charge, "once", idempotency_key="a") == "a"
+        assert [bank.get(Account, key).balance for key in ("twice", "once")] == [-2, -1]
+
+
+def test_own_key_that_cannot_be_enforced_is_rejected(server: quorate.Server) -> None:
+    keys: list[Any] = ["", " a", '"a"', "a\r\nb: c", "é", "a" * 256, 17]
+    with quorate.Objects(server.objects) as bank:
+        for key in keys:
+            with pytest.raises(quorate.InvalidCommand, match="idempotency_key"):
+                bank.call(Account.add, "invalid", 1, idempotency_key=key)
+        with pytest.raises(quorate.InvalidCommand, match="cannot recognize a retry"):
+            bank.call(Visits.visit, "home", idempotency_key="a")
