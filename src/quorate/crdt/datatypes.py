@@ -174,7 +174,12 @@ class Set(MutableSet[T], CRDT):
         index = self._index()
         value = self._declaration.codec.decode(stored)
         old_dots = index.get(value, ())
-        index[value] = [self._store.add(Element(self._path, stored))]
+        variants = [stored]
+        if old_dots and self._declaration.codec.has_records:
+            # To newer code, which has more fields, these may be different elements.
+            entries, keep = self._entries(Element), self._declaration.codec.keep_unknown_fields
+            variants = [*dict.fromkeys([keep(stored, entries[dot].value) for dot in old_dots])]
+        index[value] = [self._store.add(Element(self._path, variant)) for variant in variants]
         for dot in old_dots:
             self._store.remove(dot)
 
@@ -258,8 +263,11 @@ class Register(CRDT, Generic[T]):
     def set(self, value: T) -> None:
         """Replace the value."""
         stored = self._declaration.codec.encode(value)
-        for entry in self._entries(Assignment).values():
-            self._store.clock.observe(entry.timestamp)
+        entries = self._entries(Assignment)
+        if entries:
+            latest_timestamp, latest = max([(entry.timestamp, dot) for dot, entry in entries.items()])
+            self._store.clock.observe(latest_timestamp)
+            stored = self._declaration.codec.keep_unknown_fields(stored, entries[latest].value)
         timestamp = self._store.clock.tick()
         self._store.clear(self._path)
         self._store.add(Assignment(self._path, stored, timestamp))
@@ -294,6 +302,8 @@ class MultiValue(CRDT, Generic[T]):
     def set(self, value: T) -> None:
         """Replace all values that this replica has received."""
         stored = self._declaration.codec.encode(value)
+        for _, entry in sorted(self._entries(Sibling).items()):
+            stored = self._declaration.codec.keep_unknown_fields(stored, entry.value)
         self.clear()
         self._store.add(Sibling(self._path, stored))
 

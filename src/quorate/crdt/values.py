@@ -4,6 +4,9 @@ A server decodes and encodes entries without knowing their types, and replicas c
 value is therefore a scalar: None, a boolean, a number or a string stands for itself, and any other value is stored as
 the bytes of its MessagePack encoding.
 
+Nodes may run different code. A record's fields that this code does not declare are ignored when it is read, and are
+carried over when it is replaced.
+
 Only immutable types are allowed. A change to a list that was read from a register could not be detected or replicated.
 Clients read values as JSON, so a value must also survive that conversion. Otherwise, one write could make every later
 read of its object fail, and every list that includes the object.
@@ -43,7 +46,7 @@ class ValueCodec:
         advice = "use a string, a number, an enum, a date, a tuple or a frozen dataclass"
         if (get_origin(self._base) or self._base) in (set, frozenset):
             raise TypeError(f"{label}: a set cannot be an element or a value; {advice}")
-        builder = CodecBuilder()
+        builder = CodecBuilder(ignores_unknown_fields=True)
         try:
             self._codec = builder.codec_for(hint)
         except TypeError as error:
@@ -52,6 +55,7 @@ class ValueCodec:
             raise TypeError(f"{label}: {format_type(hint)} is mutable, so changes to a value would be lost; {advice}")
         self.schema_text = f"{describe_hint(hint)} {builder.record_fields()}"
         """A description of all names and types, which is equal for equal declarations."""
+        self.has_records = bool(builder.record_fields())
         self._trusted_type = hint if hint in (str, int, bool) else None
         """The declared type, if a stored value of exactly that type needs no conversion."""
 
@@ -92,6 +96,13 @@ class ValueCodec:
             raise TypeMismatchError(
                 f"{self._label} holds a value that was not written as {format_type(self.hint)}"
             ) from error
+
+    def keep_unknown_fields(self, stored: Any, previous: Any) -> Any:
+        """Return a stored value, completed with the fields that newer code gave to the value that it replaces."""
+        if not self.has_records or type(stored) is not bytes or type(previous) is not bytes:
+            return stored
+        decode = msgspec.msgpack.decode
+        return msgspec.msgpack.encode(self._codec.keep_unknown_fields(decode(stored), decode(previous)))
 
     def decode_many(self, stored_values: Collection[Any]) -> Collection[Any]:
         """Return the result of `decode` for each value, in the same order."""

@@ -39,7 +39,7 @@ MUTANTS: Final = (
         "register_trusts_wall_clock",
         "Last writer wins: a write on a slow clock loses to a write that its predecessor had beaten",
         "quorate.crdt.datatypes",
-        "self._store.clock.observe(entry.timestamp)",
+        "self._store.clock.observe(latest_timestamp)",
         "pass",
     ),
     _mutant(

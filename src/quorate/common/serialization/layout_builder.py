@@ -136,6 +136,7 @@ class LayoutBuilder:
             self._records[name] = Record(
                 self._describe_fields(name, fields), {}, tag, self._describe_subclasses(cls), is_model(cls)
             )
+        self._records[name] = self._records.pop(name)  # follows the records that it uses
         return name
 
     def _describe_subclasses(self, cls: type) -> tuple[str, ...]:

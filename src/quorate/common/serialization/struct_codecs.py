@@ -64,6 +64,8 @@ class Additions:
     """The added fields by the annotation of their record, which is None for the outermost fields."""
     members: Mapping[Any, Sequence[Any]] = dataclasses.field(default_factory=dict)
     classes: Collection[Any] = ()
+    is_migrated: bool = False
+    """Whether the data passes through a migration. The codecs then supply defaults, but encode every field."""
     omitted_ids: list[int] = dataclasses.field(default_factory=list)
     """The mutable objects that were left out of the value that is being encoded. None of them may be shared."""
 
@@ -86,12 +88,13 @@ class FieldCodecs:
         self._codecs = {(encoded_names or {}).get(name, name): (name, codec) for name, codec in codecs.items()}
         self.added = {} if additions is None else additions.fields.get(annotation, {})
         self._omitted_ids = [] if additions is None else additions.omitted_ids
-        self._stored = {key: item for key, item in self._codecs.items() if item[0] not in self.added}
+        self.omitted = {} if additions is None or additions.is_migrated else self.added
+        self._stored = {key: item for key, item in self._codecs.items() if item[0] not in self.omitted}
         self.stored_names = tuple(self._stored)
 
     def omit_added(self, rows: Collection[dict[str, Any]]) -> None:
         """Remove the added fields, which must be immutable, from all rows. Raises `NotInLayout`."""
-        for name, added in self.added.items():
+        for name, added in self.omitted.items():
             values = [row.pop(name) for row in rows]
             for value in dict(zip(map(id, values), values, strict=True)).values():
                 added.check_default(value, self._omitted_ids)
@@ -124,8 +127,8 @@ class FieldCodecs:
         plain: dict[str, Plain] = {}
         name = ""
         try:
-            if self.added:
-                for name, added in self.added.items():
+            if self.omitted:
+                for name, added in self.omitted.items():
                     added.check_default(values[name], self._omitted_ids)
             for encoded_name, (name, codec) in self._stored.items():
                 plain[encoded_name] = codec.encode(values[name], seen)
@@ -283,7 +286,7 @@ class RecordCodec(TypeCodec):
             decoded += instances
         for name, codec, column in self._fields.columns(plain_values):
             _exhaust(map(self._set_field, instances, repeat(name), codec.decode_many(column, decoded)))
-        for name, added in self._fields.added.items():
+        for name, added in self._fields.omitted.items():
             _exhaust(map(self._set_field, instances, repeat(name), repeat(added.new_default(name))))
         return instances
 

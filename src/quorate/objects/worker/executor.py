@@ -376,6 +376,11 @@ class UserCodeExecutor:
                 store = store.freeze_and_copy()
             if result.problem is not None:
                 store.roll_back()
+                if result.problem.name == TypeMismatchError.__name__ and self._history.has_later_layout(
+                    object_type.name
+                ):
+                    error = NewerSchema(f"{object_type.cls.__name__} holds a value that only newer code can read")
+                    result = CallResult(problem=problem_from_exception(error, object_type.cls.__name__))
             journal = store.take_journal()
             results.append(CallResult(result.value, None, True) if journal else result)
             for dot, entry in journal.items():

@@ -162,8 +162,8 @@ class _StateHistory(StateFormats):
 
     def _compare_with(self, number: int) -> Additions | None:
         own, state = self._own, self._states[number]
-        # After an upgrade(), any field may be missing.
-        old_records = state.layout.records if state.version == self._object_type.version else {}
+        is_migrated = state.version != self._object_type.version
+        old_records = {} if is_migrated else state.layout.records  # after an upgrade(), any field may be missing
         fields: dict[Any, dict[str, AddedField]] = {}
         members: dict[Any, list[enum.Enum]] = {}
         records: dict[Any, str] = {None: ROOT, **own.record_names}
@@ -173,6 +173,8 @@ class _StateHistory(StateFormats):
                 fields[annotation] = {field: self._added_field(number, name, field) for field in added}
             if old is not None and record.members.keys() - old.members.keys():
                 members[annotation] = [annotation[member] for member in record.members if member not in old.members]
+        if is_migrated:
+            return Additions(fields, is_migrated=True)
         classes = [annotation for annotation, name in own.record_names.items() if name not in old_records]
         return Additions(fields, members, classes) if fields or members or classes else None
 
