@@ -146,6 +146,7 @@ nav:
       - operations/migrate-from-consul.md
       - operations/troubleshoot.md
       - operations/disaster-recovery.md
+      - operations/shard-recovery.md
   - Concepts:
       - concepts/index.md
       - concepts/consistency-models.md

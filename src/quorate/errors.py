@@ -35,7 +35,7 @@ Raised by replicated objects (`quorate.Object`):
     ObjectNotFound      the object does not exist
     ObjectExists        the object already exists
   CallFailed            the code raised an unexpected exception or exceeded a resource limit
-  SessionLost           no replica has the writes that this client saw in eventually consistent objects
+  SessionLost           no replica has the writes that this client's session has seen
 ```
 """
 
@@ -169,10 +169,11 @@ class ObjectExists(ObjectError):
 
 
 class SessionLost(QuorateError):
-    """Writes to eventually consistent objects that this client has made or seen no longer exist on any replica.
+    """Writes that this client has made or seen may no longer exist on any replica.
 
-    Their only replica was wiped, or the cluster was restored from a backup. The request was not executed. The client
-    has started a new session, so later requests succeed without those writes.
+    The only replica of an eventually consistent write was wiped, the cluster was restored from a backup, or a shard was
+    recovered. The request was not executed. The client has started a new session, so later requests succeed without
+    those writes.
     """
 
 

@@ -52,6 +52,7 @@ from quorate.services.objects.eventual import requests as eventual_requests
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
+from quorate.services.objects.store import recovery as objects_recovery
 from quorate.services.objects.store import snapshot as objects_snapshot
 from quorate.services.objects.store import store as objects_store
 from quorate.services.objects.store import two_phase as objects_two_phase
@@ -516,8 +517,23 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     session_token.SessionToken(version=1, indexes=((2, 3),)),
     group_manager._SavedRecord(group=1, service="s2", protocol="s3", shard=4),
     topology.Topology(
-        directory_version=1, service="s2", shard_map=shard_map.ShardMap({3: 4}), replicas={5: (6,)}, next_shard=7
+        directory_version=1,
+        service="s2",
+        shard_map=shard_map.ShardMap({3: 4}),
+        replicas={5: (6,)},
+        next_shard=7,
+        lost_incarnations={"s8": 9},
     ),
+    directory.Epoch(first_replica_id=1, source=2, first_index=3, term=4, map_version=5),
+    cluster_commands.FenceNodes(incarnations={1: "s2"}, revision_bump=3),
+    cluster_commands.StartEpoch(membership_version=1, replica_set_version=2, shard=3, source=4, first_index=5, term=6),
+    cluster_commands.FinishRecovery(map_version=1, move=shard_map.SlotMove(2, 3, 4, 5, 6), lost_slots=((7, 8),)),
+    sharding.ShardRecovery(1, nodes=(2,), revision_bump=3, shards=(4,), lost_slots=((5, 6),), is_finished=True),
+    replication_messages.ReplicaReport(1, "s2", membership.Configuration(3, {4: "s5"}), True, 6, 7, 8, 9, 10),
+    objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4),
+    objects_recovery.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),)),
+    routing_messages.ReconcileSlots(objects_commands.Reconcile(1)),
+    routing_messages.ReconcileOutcome(slots=((1, 2),), ownership_version=3, lost_slots=((4, 5),), in_doubt_count=6),
     shard_map.SlotRange(start=1, end=2, shard=3),
     shard_map.SlotMove(version=1, source=2, target=3, start=4, end=5),
     shard_map.ShardMap(groups={1: 2}, version=3, ranges=(shard_map.SlotRange(4, 5, 6),), target=()),
@@ -790,6 +806,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         slots=(),
         ownership_version=12,
         released=None,
+        recovery=objects_recovery.RecoveryState(),
     ),
     objects_snapshot.RowChunk(rows=[(b"b1", 2, b"b3")], table=4),
     zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5),

@@ -279,7 +279,7 @@ def load_data_dir(disk: Disk) -> RecoverySource:
         if (info := _base_snapshot(snapshots, group, recovered)) is not None:
             with closing(snapshots.open(info)) as chunks:
                 time_ms = load_snapshot(info.path, chunks, store).time_ms
-        time_ms = apply_entries(store, _effective_entries(recovered, protocol), time_ms)
+        time_ms = apply_entries(store, effective_entries(recovered, protocol), time_ms)
         stores[group] = LoadedStore(service, store, time_ms)
     return replace(source, stores=stores)
 
@@ -517,7 +517,7 @@ def _require_cluster_group(groups: Collection[int]) -> None:
         raise RecoveryError("the membership is missing: there is no data for the cluster group")
 
 
-def _effective_entries(recovered: RecoveredState, protocol: ConsensusProtocol) -> Iterator[Entry]:
+def effective_entries(recovered: RecoveredState, protocol: ConsensusProtocol) -> Iterator[Entry]:
     """Yield the entries that a replica would apply once the gaps in its log are filled.
 
     In Paxos, an entry with commands is void unless it directly follows a valid entry of the same ballot.
@@ -701,5 +701,5 @@ def _load_members(logs: Mapping[int, RecoveredState], protocol_spec: str, snapsh
     if (info := _base_snapshot(snapshots, CLUSTER_GROUP, recovered)) is not None:
         with closing(snapshots.open(info)) as chunks:
             load_snapshot(info.path, chunks, store)
-    apply_entries(store, _effective_entries(recovered, protocol))
+    apply_entries(store, effective_entries(recovered, protocol))
     return store

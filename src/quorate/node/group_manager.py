@@ -21,6 +21,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
@@ -29,7 +30,7 @@ import msgspec
 
 from quorate.common.runtime.memory import WRITES, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
-from quorate.consensus.api.records import RecoveredState
+from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import ConsensusProtocol, ReplicaConfig
 from quorate.consensus.paxos import flexible
 from quorate.node.config.address import Address
@@ -44,17 +45,24 @@ from quorate.node.replication.decode_check import check_log, decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import PeerFrameDecoder
+from quorate.node.replication.messages import PeerFrameDecoder, ReplicaReport
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
+from quorate.node.sharding.epoch import describe_replica, replay_log, write_first_snapshot
 from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
 from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage, first_group_of, local_group_of
 from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
 from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.frontends import NoFrontend
-from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord, replica_identity
+from quorate.services.membership.directory import (
+    FIRST_CREATED_GROUP,
+    Epoch,
+    GroupDirectory,
+    GroupRecord,
+    replica_identity,
+)
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
@@ -65,6 +73,7 @@ from quorate.storage.wal.format import DiscardGroup, SaveMetadata
 
 _log = logging.getLogger(__name__)
 
+EPOCH_RETRY_DELAY_S: Final = 1.0
 UNKNOWN_SERVICE_PROBLEM: Final = (
     "this node does not know the service, so it holds no replica and blocks membership changes that need its vote; "
     "upgrade or remove the node, or disable the service"
@@ -152,6 +161,7 @@ class GroupManager:
         self._host = host
         self._driver = driver
         self._outbox = outbox
+        self._scheduler = scheduler
         self._services = {hosted.service.name: hosted for hosted in seeds}
         self.seed_records = [
             GroupRecord(hosted.group_id, name, data_dir.protocols[name]) for name, hosted in self._services.items()
@@ -206,6 +216,8 @@ class GroupManager:
         cluster = await self._load(cluster_record)
         if not self._version:
             self._topology = topology_of(self._node.members)  # Disaster recovery leaves only a snapshot.
+        if self._topology is not None:
+            self._admission.lost_incarnations |= self._topology.lost_incarnations
         records = self._records_at_startup()
         if self._find_service is None and records:
             self._check_fixed_services(records)
@@ -354,6 +366,19 @@ class GroupManager:
         problems = self.problems()
         return [group for group in self._groups.values() if group.service_name in problems] if problems else []
 
+    def describe_replicas(self, directory_version: int) -> tuple[ReplicaReport, ...] | None:
+        """Describe the replicas of shards. Return None until this node runs all that the directory version lists."""
+        is_busy = self._follow_task is not None and not self._follow_task.done()
+        if is_busy or not 0 < directory_version <= self._followed_version:
+            return None
+        if not self._data_dir.recovered.keys().isdisjoint(shards_by_group(self._node.members)):
+            return None  # This node has a log that it cannot load.
+        shards = [group for group in self._groups.values() if group.is_one_of_shards]
+        return tuple(describe_replica(group, self._identity_in(self._saved[group.group_id])) for group in shards)
+
+    def _identity_in(self, record: GroupRecord) -> str:
+        return replica_identity(self._data_dir.identity.incarnation, record.replica_id(self._node_id) or 0)
+
     def _running_services(self) -> set[str]:
         groups = {group.service_name for group in self._groups.values()}
         return groups | {router.service_name for router in self.routers.values()}
@@ -416,13 +441,60 @@ class GroupManager:
         record, saved = directory.groups.get(group_id), self._saved.get(group_id)
         if record is None:
             return directory.is_dropped(group_id)
+        if self._epoch_to_start(record) is not None:
+            return False
         return record.replica_id(self._node_id) != (0 if saved is None else saved.replica_id(self._node_id))
 
+    def _epoch_to_start(self, record: GroupRecord) -> Epoch | None:
+        """Return the epoch that a shard recovery wants this node to start from its replica, if it has not done so."""
+        epoch, saved = None if record.replica_set is None else record.replica_set.epoch, self._saved.get(record.group)
+        if epoch is None or record.initial_configuration.voters != {self._node_id: self._identity_in(record)}:
+            return None
+        return epoch if saved is None or saved.replica_id(self._node_id) != epoch.first_replica_id else None
+
+    async def _start_epoch(self, record: GroupRecord, shard: ShardId, epoch: Epoch) -> None:
+        """Replace the local replica's log with the first snapshot of an epoch. See `sharding.epoch`."""
+        _log.warning("shard %d: starting a new epoch at index %d from this node's replica", shard, epoch.first_index)
+        group_id, protocol = record.group, resolve_protocol(record.protocol, self._protocols)
+        snapshots, group = self._data_dir.snapshots, self._groups.get(group_id)
+        log = RecoveredState() if group is None else group.replica.log_after(0)
+        await self._stop_replica(group_id)
+        hosted = await self._find(record.service)
+        assert hosted is not None and isinstance(hosted.service, ShardedService), "this node has reported its replicas"
+        store = hosted.service.create_store(shard)
+        time_ms = await replay_log(store, group_id, log, protocol, self._node.snapshotter, self._scheduler)
+        store.start_epoch(epoch.first_index, epoch.map_version, has_data=bool(log.compacted.index or log.entries))
+        while self._is_following:
+            try:
+                compacted = await write_first_snapshot(
+                    store, record, epoch, time_ms, snapshots, self._host.clock, self._scheduler
+                )
+            except OSError as error:
+                _log.error("shard %d: cannot write the snapshot of its new epoch, will retry: %s", shard, error)
+                await asyncio.sleep(EPOCH_RETRY_DELAY_S)
+                continue
+            state = protocol.hard_state_for_term(epoch.term)
+            self._data_dir.recovered[group_id] = RecoveredState(state, compacted)
+            # The new replica ID comes last, so that it never applies to the old log.
+            self._driver.persist(group_id, [SaveState(state), compacted])
+            self._save_record(record, shard)
+            await self._wait_until_durable()
+            with suppress(OSError):  # The next snapshot tries again.
+                snapshots.remove_older(group_id, epoch.first_index)
+            return
+
+    def _save_record(self, record: GroupRecord, shard: ShardId) -> None:
+        self._saved[record.group], self._shards[record.group] = record, shard
+        saved = _SavedRecord(**msgspec.structs.asdict(record), shard=shard)
+        self._driver.persist(record.group, [SaveMetadata(msgspec.msgpack.encode(saved))])
+
     async def _create_or_update(self, record: GroupRecord, shard: ShardId) -> None:
+        if (epoch := self._epoch_to_start(record)) is not None:
+            await self._start_epoch(record, shard, epoch)
+            if not self._is_following:
+                return
         if record != self._saved.get(record.group):
-            self._saved[record.group], self._shards[record.group] = record, shard
-            saved = _SavedRecord(**msgspec.structs.asdict(record), shard=shard)
-            self._driver.persist(record.group, [SaveMetadata(msgspec.msgpack.encode(saved))])
+            self._save_record(record, shard)
         group = self._groups.get(record.group)
         if group is not None:
             self._set_replica_set(group, record)
@@ -436,6 +508,14 @@ class GroupManager:
     async def _delete(self, group_id: int) -> None:
         """Stop a replica, discard its log durably, and then free its snapshots and WAL segments."""
         _log.info("group %d: deleting this node's replica", group_id)
+        await self._stop_replica(group_id)
+        for by_group in (self._saved, self._shards, self._data_dir.recovered):
+            by_group.pop(group_id, None)
+        if group_id not in self.routers:
+            self._problems.pop(group_id, None)
+        await self._discard(group_id)
+
+    async def _stop_replica(self, group_id: int) -> None:
         group = self._groups.pop(group_id, None)
         if group is not None:
             group.stop()
@@ -453,11 +533,6 @@ class GroupManager:
             self._divide_limits(group.service_name)
             self._release_if_unused(group.service_name)
             self._outbox.replica_ids.pop(group_id, None)
-        for by_group in (self._saved, self._shards, self._data_dir.recovered):
-            by_group.pop(group_id, None)
-        if group_id not in self.routers:
-            self._problems.pop(group_id, None)
-        await self._discard(group_id)
 
     async def _discard(self, group_id: int) -> None:
         """Discard a log that is no longer written, and delete its snapshots."""
@@ -465,12 +540,15 @@ class GroupManager:
             return
         self._driver.persist(group_id, [DiscardGroup()])
         # Until the record is durable, a restart would load the replica, and need its snapshot.
-        durable = self._durable = asyncio.get_running_loop().create_future()
-        self._driver.when_durable(lambda: None if durable.done() else durable.set_result(None))
-        await durable
+        await self._wait_until_durable()
         self._remove_snapshots(group_id)
         if self._data_dir.wal.release_segments():
             self._driver.persist(CLUSTER_GROUP, [])
+
+    async def _wait_until_durable(self) -> None:
+        durable = self._durable = asyncio.get_running_loop().create_future()
+        self._driver.when_durable(lambda: None if durable.done() else durable.set_result(None))
+        await durable
 
     def _release_if_unused(self, service: str) -> None:
         """Free the budgets of a service that has neither a replica nor a router on this node."""
@@ -643,7 +721,7 @@ class GroupManager:
         return ReplicaConfig(
             node_id=self._node_id,
             initial_configuration=initial if initial.voters else self._admission.initial_configuration(),
-            incarnation=replica_identity(self._data_dir.identity.incarnation, record.replica_id(self._node_id) or 0),
+            incarnation=self._identity_in(record),
             election_timeout_ms=timing.election_timeout_ms,
             max_election_timeout_ms=timing.longest_election_timeout_ms,
             heartbeat_interval_ms=timing.heartbeat_interval_ms,

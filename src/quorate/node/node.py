@@ -85,6 +85,7 @@ from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
+from quorate.node.sharding.recovery import RecoveryCoordinator
 from quorate.node.status import StatusReporter
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.frontend import ClusterFrontend
@@ -198,6 +199,7 @@ class Node:
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self._placement = self._build_placement_controller()
+        self._recovery = RecoveryCoordinator(self, self._service_operations.collect_replica_reports)
         self._dispatcher = self._build_dispatcher()
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))
@@ -258,7 +260,8 @@ class Node:
     @property
     def shard_operations(self) -> ShardOperations:
         """The operations that reshard the cluster and move replicas."""
-        return ShardOperations(lambda: self.cluster_frontend, self._placement.health)
+        collect_reports = self._service_operations.collect_replica_reports
+        return ShardOperations(lambda: self.cluster_frontend, self._placement.health, collect_reports)
 
     def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
         self._monitor.on_leadership_transferred(group, trigger)
@@ -563,6 +566,7 @@ class Node:
                 self._reconciler.tick(now_ms)
                 self._service_operations.tick(now_ms)
                 self._placement.tick(now_ms)
+                self._recovery.tick(now_ms)
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups, self.routers())
@@ -619,6 +623,7 @@ class Node:
     def _on_members_changed(self) -> None:
         """Persist the new membership and update the components that depend on it."""
         self._admission.on_membership_change()
+        self.peer_status.fence(self.members.sharding.lost_incarnations)
         self._quiescence.wake_all()
         if self._save_members_task is None or self._save_members_task.done():
             self._save_members_task = self.spawn(self._admission.save_members(), "save-members")

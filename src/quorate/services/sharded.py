@@ -13,9 +13,35 @@ from typing import Any, Protocol, TypeAlias
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
-from quorate.services.api import Frontend, FrontendConfig, Group, Service
+from quorate.services.api import Frontend, FrontendConfig, Group, Service, Store
 from quorate.services.common.browse import DataBrowser
-from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove
+from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove, SlotSpans
+
+
+class ShardStore(Store, Protocol):
+    """The interface of the store of one shard."""
+
+    def start_epoch(self, first_index: int, map_version: int, *, has_data: bool) -> None:
+        """Account for the writes that this state lacks after a shard recovery, and stop serving until reconciliation.
+
+        Afterwards the store is used only to take a snapshot.
+
+        Args:
+            first_index: The log index of that snapshot. It exceeds every revision that clients have seen.
+            map_version: Reconciliations for lower versions began before the epoch, and must be ignored.
+            has_data: False if no replica of the shard has survived.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Reconciliation:
+    """The result of `Router.reconcile_shards`."""
+
+    move: SlotMove | None
+    """The slot move that the map lacks although its target has adopted the slots, if any."""
+    lost_slots: SlotSpans
+    """The slots whose contents no shard had."""
 
 
 class LocalLog(Protocol):
@@ -179,6 +205,23 @@ class Router(Protocol):
 
         Raises:
             ConnectionError: Another shard has no reachable replica.
+        """
+        ...
+
+    async def reconcile_shards(
+        self, shard_map: ShardMap, recovered: Collection[ShardId], version: int
+    ) -> Reconciliation | None:
+        """Give each slot one owner, let the recovered shards serve, and resolve their prepared transactions.
+
+        It is safe to repeat. The caller must set a timeout, and must keep the map from changing meanwhile.
+
+        Args:
+            shard_map: The current slot map.
+            recovered: The shards that have started a new epoch.
+            version: The version that the map gets afterwards. The shards ignore the slot moves up to it.
+
+        Returns:
+            None if the map has changed, because another node has finished the recovery.
         """
         ...
 

@@ -72,6 +72,6 @@ MUTANTS: Final = (
     Mutant(
         "returning_replica_keeps_id",
         "Election Safety: a replica that returns to a node without its votes has the identity of its first stay",
-        (Change(_GROUP_REGISTRY, "dict.fromkeys(nodes, version)", "dict.fromkeys(nodes, 0)"),),
+        (Change(_GROUP_REGISTRY, "dict.fromkeys(added, version)", "dict.fromkeys(added, 0)"),),
     ),
 )

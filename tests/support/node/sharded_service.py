@@ -54,6 +54,9 @@ class RecordingRouter(NoFrontend):
 
     def on_topology_change(self) -> None: ...
 
+    async def reconcile_shards(self, shard_map: object, recovered: object, version: int) -> None:
+        raise NotImplementedError
+
     async def export_local_state(
         self, excluded: object, skipped: object, optional_shards: object = ()
     ) -> AsyncGenerator[bytes]:

@@ -350,6 +350,32 @@ class ClusterView:
             if group != CLUSTER_GROUP and not self.may_have_quorum(group)
         ]
 
+    def shard_recovery_advice(self) -> list[str]:
+        """Advise `quorate shard recover` if shards have no quorum because nodes are down or empty."""
+        if not self.statuses() or not self.may_have_quorum(CLUSTER_GROUP):
+            return []
+        newest = self.newest_status()
+        empty = {status.node for status in self.statuses() if status.state == "joining"}
+        absent = {m.node for m in newest.members if m.incarnation and (m.node in empty or not m.connected)}
+        shards: list[int] = []
+        nodes: set[int] = set()
+        for group, name in self.group_names.items():
+            if (shard := shard_of(name)) is None or self.may_have_quorum(group):
+                continue
+            replicas = [replica for replica in self.replicas(group).values() if replica.voters]
+            latest = max(replicas, key=lambda replica: (replica.term, replica.last_index), default=None)
+            voters = absent if latest is None else {*latest.voters, *latest.old_voters}
+            if voters & absent and (latest is None or not group_quorum(latest).phase_1.is_quorum(voters - absent)):
+                shards.append(shard)
+                nodes |= voters & absent
+        if not shards:
+            return []
+        return [
+            f"{format_shards(shards)} cannot elect a leader without the data of {format_nodes(sorted(nodes))}: if it "
+            f"is lost for good, run `quorate shard recover {' '.join(map(str, sorted(nodes)))} --dry-run` (see "
+            "docs/operations/shard-recovery.md)"
+        ]
+
     def unqueried_nodes(self) -> list[int]:
         """Return the nodes whose status this command could not get."""
         return [view.node for view in self.nodes if view.response is None]

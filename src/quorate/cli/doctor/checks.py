@@ -207,6 +207,8 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             advice = "all nodes are running, so check the network between their peer ports, and their logs"
         else:
             advice = "if this persists, read the logs: a majority of the replicas may have lost its data"
+        if recovery := view.shard_recovery_advice():
+            advice = "; ".join([advice, *recovery] if silent else recovery)
         yield Finding(Result.FAIL, f"no leader with a confirmed quorum for {', '.join(leaderless.values())}", advice)
     yield from _findings(Result.FAIL, view.partition_warnings(frozen))
 

@@ -8,11 +8,8 @@ from typing import Any
 
 import click
 
-from quorate.node.config.config import DEFAULT_REVISION_BUMP
+from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
 from quorate.services.registry import SERVICES
-
-MAX_REVISION_BUMP = 10**15
-"""Keeps revisions below 2**53, the largest integer that JavaScript clients read exactly."""
 
 
 def revision_bump_options(command: Callable[..., None]) -> Callable[..., None]:

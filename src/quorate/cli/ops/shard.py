@@ -1,4 +1,4 @@
-"""`quorate shard`: lists the shards of the objects service, changes their number, and moves their replicas."""
+"""`quorate shard`: lists the shards of the objects service, changes their number, moves and recovers them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ import click
 import msgspec
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_shards
-from quorate.cli.common.cluster_status import admin_addresses
+from quorate.cli.common.cluster_status import admin_addresses, format_nodes, format_shards
 from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
-from quorate.net.wire.admin import ShardList, ShardStatus
+from quorate.net.wire.admin import ChangeResponse, ShardList, ShardStatus
+from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
 from quorate.services.common.shard_map import MAX_SHARDS, MoveObstacle
 
 DEFAULT_TIMEOUT_S = 3600.0
@@ -34,6 +35,7 @@ Examples:
   quorate shard reshard --shards 32       change the number of shards while clients keep running
   quorate shard move 3 --from 1 --to 5    move one replica of shard 3
   quorate shard rebalance --dry-run       show the moves that would even out the nodes
+  quorate shard recover 1 2 --dry-run     show how shards would recover from the loss of nodes 1 and 2
 
 \b
 Exit codes:
@@ -106,6 +108,16 @@ class ShardAdmin:
         check_change_response(
             response, dry_run=bool(body.get("dry_run")), force=False, status_command=self._list_command
         )
+
+    async def request_recovery(self, nodes: Sequence[int], revision_bump: int, *, force: bool) -> ChangeResponse:
+        """Start a recovery or, without `force`, print its plan. Raises `CliError` like `request`."""
+        body = {"nodes": nodes, "force": force, "bump_revision": revision_bump}
+        response = await submit_change(
+            self._addresses[0], self._endpoints.credentials, "/shards/recover", body, self._list_command, is_quiet=force
+        )
+        if response.problem is not None:
+            check_change_response(response, dry_run=False, force=force, status_command=self._list_command)
+        return response
 
     async def wait(self, check: ProgressCheck, timeout_s: float) -> ShardList:
         """Show the progress of a change until it has finished. Raises `CliError` on timeout."""
@@ -225,7 +237,7 @@ def _run_change(
 
 @click.group(epilog=EPILOG)
 def shard() -> None:
-    """List the shards of replicated objects, reshard, and move replicas."""
+    """List the shards of replicated objects, reshard, move replicas, and recover shards."""
 
 
 @shard.command("list", epilog="\b\nExamples:\n  quorate shard list\n  quorate shard list --json")
@@ -260,6 +272,8 @@ def list_shards(endpoints: Endpoints, as_json: bool) -> None:
     if (reshard := listing.reshard) is not None:
         target = _count(reshard.shard_count, "shard")
         notes.append(f"resharding to {target}: {reshard.moved_slots} of {reshard.total_slots} slots have moved")
+    if (recovery := listing.recovery) is not None and not recovery.is_finished:
+        notes.append("a recovery of shards is in progress")
     click.echo("\n" + "\n".join(notes + _obstacles(listing)))
 
 
@@ -434,6 +448,92 @@ def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: E
         describe,
         None if no_wait else timeout_s,
     )
+
+
+def _parse_nodes(context: click.Context, parameter: click.Parameter, values: Sequence[str]) -> list[int]:
+    parts = [part.strip() for value in values for part in value.split(",")]
+    if invalid := [part for part in parts if not (part.isascii() and part.isdecimal() and len(part) < 10)]:
+        raise click.BadParameter(f"expected node IDs such as 1 2, not {invalid[0]!r}")
+    return sorted({*map(int, parts)})
+
+
+@shard.command(
+    epilog="\b\nExamples:\n  quorate shard recover 1 2 --dry-run\n  quorate shard recover 1 2\n\n"
+    "See docs/operations/shard-recovery.md."
+)
+@click.argument("nodes", metavar="LOST_NODE...", nargs=-1, required=True, callback=_parse_nodes)
+@click.option("--dry-run", is_flag=True, help="Show the plan and what is at risk, and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--bump-revision",
+    "revision_bump",
+    type=click.IntRange(1, MAX_REVISION_BUMP),
+    default=DEFAULT_REVISION_BUMP,
+    show_default=True,
+    metavar="N",
+    help="Advance the revisions of the recovered shards by N, which must exceed the number of lost writes.",
+)
+@wait_options
+@endpoint_option
+def recover(
+    nodes: list[int],
+    dry_run: bool,
+    yes: bool,
+    revision_bump: int,
+    no_wait: bool,
+    timeout_s: float,
+    endpoints: Endpoints,
+) -> None:
+    """Rebuild the shards that have lost their quorum for good, from their surviving replicas.
+
+    Name the nodes whose data is lost. They must be stopped, or run with empty data directories. Acknowledged writes to
+    the rebuilt shards can be lost. The other shards keep serving. Run the same command again to follow a recovery.
+    """
+
+    async def show_plan() -> tuple[ChangeResponse, ShardList]:
+        admin = ShardAdmin(endpoints)
+        listing = await admin.connect()
+        return await admin.request_recovery(nodes, revision_bump, force=False), listing
+
+    async def start(admin: ShardAdmin, listing: ShardList) -> None:
+        if plan.danger is not None:
+            await admin.request_recovery(nodes, revision_bump, force=True)
+
+    plan, listing = asyncio.run(show_plan())
+    if plan.danger is not None:
+        click.echo(f"At risk: {plan.danger}. The lost nodes must never run with their old data again.")
+    if dry_run:
+        click.echo("dry run: nothing was changed")
+        return
+    if plan.danger is None and (listing.recovery is None or {*nodes}.isdisjoint(listing.recovery.lost_nodes)):
+        return
+    if plan.danger is not None and not yes:
+        click.confirm(f"Declare {format_nodes(nodes)} lost for good, and recover the shards?", abort=True)
+    _run_change(endpoints, start, _recovery_progress, _describe_recovery, None if no_wait else timeout_s)
+
+
+def _recovery_progress(listing: ShardList) -> Remaining | None:
+    if listing.recovery is None or not listing.recovery.is_finished:
+        return Remaining("recovering the shards")
+    if any(shard.leader is None for shard in listing.shards):
+        return Remaining("waiting for leaders")
+    return _replica_progress(listing)
+
+
+def _describe_recovery(listing: ShardList) -> str:
+    recovery = listing.recovery
+    assert recovery is not None
+    if not recovery.shards:
+        return "no shard had to be rebuilt"
+    lines = [f"{format_shards(recovery.shards)} {'was' if len(recovery.shards) == 1 else 'were'} recovered"]
+    if recovery.lost_slots:
+        spans = ", ".join(f"{first}-{last}" for first, last in recovery.lost_slots)
+        lines.append(f"THE CONTENTS OF THESE SLOTS WERE LOST: {spans}")
+    if absent := [node.node for node in listing.nodes if node.node in recovery.lost_nodes and not node.is_reachable]:
+        advice = "a lost node rejoins once it runs with an empty data directory; otherwise use `quorate member remove`"
+        lines.append(f"not back yet: {format_nodes(absent)}; {advice}")
+    lines.append("check your application's invariants, and then run `quorate task resume-outbound`")
+    return "\n".join(lines)
 
 
 @shard.command(

@@ -258,6 +258,7 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
     yield from view.outbound_warnings()
     if view.all_services_have_leader() and not view.may_have_quorum(CLUSTER_GROUP):
         yield "the cluster group has no leader with a quorum, so the membership cannot be changed now"
+    yield from view.shard_recovery_advice()
     yield from view.resync_warnings()
     yield from view.membership_change_warnings()
 

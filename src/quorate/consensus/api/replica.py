@@ -420,6 +420,13 @@ class Replica(Protocol):
         """
         ...
 
+    def log_after(self, index: int) -> RecoveredState:
+        """Return the entries that follow a committed index, or the latest snapshot if that is newer.
+
+        They need not be committed or durable. `compacted` has the index and term of the entry that precedes them.
+        """
+        ...
+
     def committed_config_version(self) -> int:
         """Return the version of the latest configuration, or -1 if it is uncommitted or joint."""
         ...

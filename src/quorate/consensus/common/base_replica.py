@@ -12,6 +12,7 @@ from abc import abstractmethod
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeAlias, TypeVar
 
 from quorate.consensus.api.membership import Configuration, InvalidConfigurationError, decode_configuration
+from quorate.consensus.api.records import CompactedThrough, RecoveredState
 from quorate.consensus.api.replica import (
     ChangeMembers,
     Compacted,
@@ -146,6 +147,11 @@ class BaseReplica(Generic[StateT]):
 
     def configuration_at(self, index: int) -> Configuration:
         return self._state.config_history.at(index)
+
+    def log_after(self, index: int) -> RecoveredState:
+        log, index = self._state.log, max(index, self._state.compacted_index)
+        entries = tuple(log.between(index + 1, log.last_index))
+        return RecoveredState(None, CompactedThrough(index, log.term_at(index) or 0), entries)
 
     def committed_config_version(self) -> int:
         return -1 if self._state.is_config_change_pending() else self._state.configuration.version

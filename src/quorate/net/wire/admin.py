@@ -145,6 +145,17 @@ class ReshardStatus(msgspec.Struct, frozen=True):
     total_slots: int
 
 
+class RecoveryStatus(msgspec.Struct, frozen=True):
+    """The progress or the result of the latest `quorate shard recover`."""
+
+    lost_nodes: tuple[int, ...]
+    shards: tuple[int, ...]
+    """The shards that were rebuilt from a survivor."""
+    lost_slots: tuple[tuple[int, int], ...]
+    """The first and last slot of each range whose contents were lost. It is known only at the end."""
+    is_finished: bool
+
+
 class ShardList(msgspec.Struct, frozen=True):
     """The shards and their placement in the response to `GET /shards`."""
 
@@ -157,6 +168,7 @@ class ShardList(msgspec.Struct, frozen=True):
     """The number of replicas that each shard should have."""
     leader_zone: str
     has_eventual_objects: bool = False
+    recovery: RecoveryStatus | None = None
 
     def final_shard_count(self) -> int:
         """Return the number of shards once the reshard in progress, if any, has finished."""

@@ -257,10 +257,16 @@ class ServiceOperations:
         """Ask all members what they run. A member that does not respond soon has the report None."""
         return await self._query_members("", REPORT_TIMEOUT_S)
 
-    async def _query_members(self, check: str, timeout_s: float) -> dict[NodeId, ServiceReport | None]:
+    async def collect_replica_reports(self, directory_version: int) -> dict[NodeId, ServiceReport | None]:
+        """Like `collect_reports`, but with `ServiceReport.replicas`, and including the members that are leaving."""
+        return await self._query_members("", REPORT_TIMEOUT_S, directory_version)
+
+    async def _query_members(
+        self, check: str, timeout_s: float, directory_version: int = 0
+    ) -> dict[NodeId, ServiceReport | None]:
         """Return the report of each member, or None for a member that cannot be asked or does not respond in time."""
         self._last_query_id += 1
-        query = ServiceQuery(self._last_query_id, check)
+        query = ServiceQuery(self._last_query_id, check, directory_version)
 
         async def ask(member: NodeId) -> ServiceReport | None:
             if member == self._node.config.node:
@@ -278,7 +284,8 @@ class ServiceOperations:
             finally:
                 del self._waiting[member, query.query_id]
 
-        members = sorted(self._node.members.members)
+        store = self._node.members
+        members = sorted({*store.members, *(store.leaving if directory_version else ())})
         return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
 
     async def on_message(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:
@@ -307,6 +314,7 @@ class ServiceOperations:
             ),
             next(filter(None, (router.eventual_report() for router in node.routers())), None),
             bool(node.routers()),
+            replicas=self._group_manager.describe_replicas(query.directory_version),
         )
 
     def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:

@@ -6,6 +6,7 @@
     POST /shards/rebalance     {"dry_run": false}
     POST /shards/drain         {"node": 4, "cancel": false}
     POST /shards/leader-zone   {"zone": "eu-1" | ""}
+    POST /shards/recover       {"nodes": [1, 2], "force": true, "bump_revision": 1000000000}
 
 A change is acknowledged once the cluster group has committed it. The data moves afterwards, as `GET /shards` shows. No
 node holds all shards, so that listing asks each member about the shards that it leads.
@@ -16,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from http import HTTPStatus
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -25,11 +27,17 @@ from quorate.net.http1.strict_input import parse_body
 from quorate.net.wire.admin import ChangeResponse, ShardNodeStatus, ShardStatus
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.config.config import DEFAULT_REVISION_BUMP, MAX_REVISION_BUMP
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.membership.placement import ReplicaMove
+
+RECOVERY_RISK: Final = (
+    "acknowledged writes that only the lost nodes had stored will be lost, cross-shard transactions may be left "
+    "partially applied, and recent tasks may run again"
+)
 
 
 class _ReshardRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -56,6 +64,13 @@ class _LeaderZoneRequest(msgspec.Struct, forbid_unknown_fields=True):
     zone: str
 
 
+class _RecoverRequest(msgspec.Struct, forbid_unknown_fields=True):
+    nodes: Annotated[list[int], msgspec.Meta(min_length=1)]
+    force: bool = False
+    """Without it, the response only describes the recovery and its danger."""
+    bump_revision: Annotated[int, msgspec.Meta(ge=1, le=MAX_REVISION_BUMP)] = DEFAULT_REVISION_BUMP
+
+
 class ShardRoutes:
     """Serves the admin API's `/shards` routes."""
 
@@ -71,6 +86,7 @@ class ShardRoutes:
             ("POST", "/shards/rebalance"): self._rebalance,
             ("POST", "/shards/drain"): self._drain,
             ("POST", "/shards/leader-zone"): self._set_leader_zone,
+            ("POST", "/shards/recover"): lambda body: self._recover(parse_body(body, _RecoverRequest)),
         }
 
     def _is_starting(self) -> bool:
@@ -135,14 +151,30 @@ class ShardRoutes:
     def _set_leader_zone(self, body: Body) -> Awaitable[Response]:
         return _respond(self._operations.set_leader_zone(parse_body(body, _LeaderZoneRequest).zone))
 
+    async def _recover(self, request: _RecoverRequest) -> Response:
+        try:
+            plan = await self._operations.recover(request.nodes, request.bump_revision, dry_run=not request.force)
+        except ClusterChangeError as error:
+            return _respond_to_error(error)
+        danger = None if plan.command is None else RECOVERY_RISK
+        is_started = request.force and danger is not None
+        lines = tuple(plan.lines)
+        return json_response(
+            ChangeResponse(done=is_started or danger is None, changed=is_started, lines=lines, danger=danger)
+        )
+
+
+def _respond_to_error(error: ClusterChangeError) -> Response:
+    status = HTTPStatus.SERVICE_UNAVAILABLE if error.code is ClusterErrorCode.UNKNOWN else HTTPStatus.OK
+    return json_response(ChangeResponse(problem=str(error)), status)
+
 
 async def _respond(change: Awaitable[list[ReplicaMove] | None], *, dry_run: bool = False) -> Response:
     """Run a change, which may return the moves that it causes, and describe its outcome."""
     try:
         moves = await change
     except ClusterChangeError as error:
-        status = HTTPStatus.SERVICE_UNAVAILABLE if error.code is ClusterErrorCode.UNKNOWN else HTTPStatus.OK
-        return json_response(ChangeResponse(problem=str(error)), status)
+        return _respond_to_error(error)
     lines = ["the replicas are balanced"] if moves == [] else [*map(_describe_move, moves or ())]
     return json_response(ChangeResponse(done=not dry_run, changed=moves != [] and not dry_run, lines=tuple(lines)))
 

@@ -51,6 +51,8 @@ from quorate.storage.s3 import URL_PATTERN, is_url
 
 SettingValue: TypeAlias = str | int
 
+MAX_REVISION_BUMP = 10**15
+"""Keeps revisions below 2**53, the largest integer that JavaScript clients read exactly."""
 DEFAULT_REVISION_BUMP = 1_000_000_000
 """How far a restore advances revisions. etcd's recovery guide uses this value: a week of 1,500 writes per second."""
 

@@ -120,6 +120,8 @@ class PeerAdmission:
 
         Without a quorum, the store stays at its snapshot, but the routers must still reach the later members.
         """
+        self.lost_incarnations: dict[str, NodeId] = {}
+        """The data directories that a shard recovery has fenced. Unlike the store, this survives a restart."""
         self.join_requests: dict[NodeId, JoinRequest] = {}
         """The latest attempt of each node that was rejected because of its data directory."""
         self._reported_founders: dict[NodeId, Mapping[NodeId, str]] = {}
@@ -539,6 +541,11 @@ class PeerAdmission:
 
     def _reject_if_removed(self, peer: PeerIdentity) -> None:
         reason = self._store.removal_reason(peer.incarnation)
+        if peer.incarnation in self.lost_incarnations:
+            reason = (
+                f"this data directory of node {peer.node} was declared lost by `quorate shard recover`: move it away, "
+                "and start the node with an empty one"
+            )
         if reason is not None:
             raise HandshakeError(reason, RejectionCode.REMOVED)
 

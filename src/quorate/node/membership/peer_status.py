@@ -65,9 +65,20 @@ class PeerTracker:
 
     def disconnect_all(self) -> None:
         """Close the connections in both directions. They are dialed again, so `PeerAdmission` must refuse them."""
-        for peer, link in self._links.links.items():
+        for peer in self._links.links:
+            self._disconnect(peer)
+
+    def fence(self, lost_incarnations: Mapping[str, NodeId]) -> None:
+        """Reject the data directories that a shard recovery has declared lost, and close any connections to them."""
+        for incarnation, peer in lost_incarnations.items():
+            if incarnation not in self._admission.lost_incarnations:
+                self._admission.lost_incarnations[incarnation] = peer
+                self._disconnect(peer)
+
+    def _disconnect(self, peer: NodeId) -> None:
+        if (link := self._links.links.get(peer)) is not None:
             link.abort("this node has closed it")
-            self._listener.disconnect(peer)
+        self._listener.disconnect(peer)
 
     def send_bootstrap_peers(self) -> None:
         """While a cluster is forming, tell the other founding members which nodes this one has met."""

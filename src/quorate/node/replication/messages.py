@@ -19,7 +19,7 @@ import msgspec
 from quorate.common.runtime import format_version
 from quorate.common.runtime.format_version import NEWEST, OLDEST, UnknownFormatError
 from quorate.common.runtime.framing import FrameError
-from quorate.consensus.api.membership import CONFIG_PREFIX
+from quorate.consensus.api.membership import CONFIG_PREFIX, Configuration
 from quorate.consensus.api.replica import ConsensusProtocol, Message
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
 from quorate.node.monitoring.event_log import ClusterEvent
@@ -229,6 +229,30 @@ class ServiceQuery(Message, frozen=True, array_like=True, tag="ServiceQuery", gc
     query_id: int
     check: str
     """The name of a service that the operator is about to enable, or empty."""
+    directory_version: int = 0
+    """If this is not 0, it asks for `ServiceReport.replicas` as of at least this version of the directory."""
+
+
+class ReplicaReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The state of a shard's replica on the sender of a `ServiceReport`, for `node.sharding.recovery`."""
+
+    group: int
+    identity: str
+    """The name under which configurations list the replica."""
+    configuration: Configuration
+    """The latest configuration in the replica's log."""
+    is_settled_leader: bool
+    """Whether the replica is a ready leader that has committed `configuration`."""
+    term: BoundedInt
+    commit_index: BoundedInt
+    last_term: BoundedInt
+    last_index: BoundedInt
+    revision: BoundedInt
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The end of the log, which is greater for a more up-to-date one."""
+        return self.last_term, self.last_index
 
 
 class LedShard(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -269,6 +293,8 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
     """None if the sender has no eventually consistent classes or data."""
     has_router: bool = True
     """False if the sender does not run the objects service, for example because its configuration names no code."""
+    replicas: tuple[ReplicaReport, ...] | None = None
+    """None unless the query asked for the replicas of shards, and the sender has followed its directory version."""
 
 
 class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=False):

@@ -647,6 +647,9 @@ class Snapshotter:
             # The replica was removed during the transfer. Its own snapshots may be needed until that is durable.
             self._host.when_durable(lambda: self._remove_unused(offer.group))
             return
+        replica_set = self._groups[offer.group].replica_set
+        if replica_set is not None and replica_set.epoch is not None and offer.index < replica_set.epoch.first_index:
+            return  # A transfer has no replica IDs, and this one began before the shard was recovered.
         info = next((info for info in self._snapshots.list_snapshots(offer.group) if info.index == offer.index), None)
         if info is None:
             return  # a newer snapshot has replaced it in the meantime

@@ -82,7 +82,8 @@ def quorum_problem(store: ClusterStore, health: NodeHealth, shard: ShardId, node
         return None
     return (
         f"shard {shard} needs a quorum before and after a move, but only {live_count} of the replicas on nodes "
-        f"{', '.join(map(str, voters))} can be reached: bring the others back first"
+        f"{', '.join(map(str, voters))} can be reached: bring the others back first, or see `quorate shard recover` if "
+        "they are lost for good"
     )
 
 
@@ -192,6 +193,7 @@ def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShar
         # Such a node gets its share again if it returns.
         return MarkBalanced(state.version, tuple(node for node in state.balanced if node not in health.lost))
     layout = build_layout(store, health)
+    by_shard = {shard: replica_set for shard, replica_set in by_shard.items() if not replica_set.is_starting_epoch}
     moving = {shard: replica_set for shard, replica_set in by_shard.items() if replica_set.is_changing}
     for shard, replica_set in moving.items():
         if (nodes := _redirect_stuck_move(store, health, replica_set)) != replica_set.nodes:
@@ -202,7 +204,8 @@ def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShar
     is_calm = not (state.shard_map.target or store.pending_groups() or {*layout.nodes} - health.live)
     can_start = active_count < MAX_CONCURRENT_MOVES
     receivers = [node for node in layout.available if is_calm and can_start and node not in state.balanced]
-    placement, postponed = current_placement(store), set[ShardId]()
+    placement = current_placement(store)
+    postponed = placement.keys() - by_shard.keys()
     for move in plan_moves(layout, placement, state.replica_count, receivers, {*state.pinned, *moving}):
         nodes = move.applied_to(placement[move.shard])
         is_source_stuck = move.source in health.stuck
@@ -223,7 +226,7 @@ def _redirect_stuck_move(store: ClusterStore, health: NodeHealth, replica_set: R
     """Return the nodes to which a moving shard should go. They differ from its target if it may never get there."""
     nodes, previous = replica_set.nodes, replica_set.reached_nodes
     is_stuck = any(node in health.stuck for node in nodes if node not in previous)
-    if is_stuck and all(node in store.members for node in previous):
+    if is_stuck and all(node in store.members and store.members[node].incarnation for node in previous):
         return previous
     # The group may have finished a move just before it was reverted, and now be waiting for a source that is dead.
     for source in sorted(health.lost.intersection(nodes)):

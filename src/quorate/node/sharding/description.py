@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorate.net.wire.admin import ReshardStatus, ShardList, ShardNodeStatus, ShardStatus
+from quorate.net.wire.admin import RecoveryStatus, ReshardStatus, ShardList, ShardNodeStatus, ShardStatus
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
 from quorate.services.membership.commands import NodeLabels
 from quorate.services.membership.directory import ReplicaSet
@@ -51,4 +51,10 @@ def describe_placement(store: ClusterStore, first_group: int) -> ShardList:
         shard_count, total = len({slot_range.shard for slot_range in shard_map.target}), state.reshard_slot_count
         reshard = ReshardStatus(shard_count, total - remaining_slot_count(shard_map), total)
     replica_count = len(members) if state.shard_map is None else state.replica_count
-    return ShardList(shard_map.version, tuple(shards), tuple(nodes), reshard, replica_count, state.leader_zone)
+    recovery = None
+    if (latest := state.recovery) is not None:
+        lost_slots = tuple((start, end - 1) for start, end in latest.lost_slots)
+        recovery = RecoveryStatus(latest.nodes, latest.shards, lost_slots, latest.is_finished)
+    return ShardList(
+        shard_map.version, tuple(shards), tuple(nodes), reshard, replica_count, state.leader_zone, recovery=recovery
+    )

@@ -7,11 +7,12 @@ has committed the request. The data moves afterwards, which `description.describ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import NodeHealth
+from quorate.node.sharding.recovery import CollectReports, RecoveryPlan, SilentSurvivorError, plan_recovery
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import AnyCommand, Drain, InvalidChangeError, Rebalance, SetLeaderZone
@@ -34,10 +35,16 @@ class ShardOperations:
     may still take effect.
     """
 
-    def __init__(self, frontend: Callable[[], ClusterFrontend | None], health: Callable[[], NodeHealth]) -> None:
+    def __init__(
+        self,
+        frontend: Callable[[], ClusterFrontend | None],
+        health: Callable[[], NodeHealth],
+        collect_reports: CollectReports,
+    ) -> None:
         """`frontend` returns None until this node is a member."""
         self._frontend = frontend
         self.health = health
+        self._collect_reports = collect_reports
 
     async def reshard(self, shard_count: int, replica_count: int | None = None) -> None:
         """Start dividing the slots evenly over `shard_count` shards.
@@ -80,8 +87,28 @@ class ShardOperations:
         """Keep the leaders of all shards in a zone. An empty string spreads them over all nodes again."""
         await self._submit(lambda _: SetLeaderZone(zone))
 
-    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None]) -> None:
-        """Plan a command with the current state and replicate it. Plan again if the state changes in between."""
+    async def recover(self, nodes: Collection[int], revision_bump: int, *, dry_run: bool = False) -> RecoveryPlan:
+        """Declare nodes lost for good, and start recovering the shards that have no quorum without them.
+
+        This can lose acknowledged writes. Repeating it is safe. See `recovery`.
+        """
+        store = (await self._current_frontend()).store
+        deadline_s = asyncio.get_running_loop().time() + START_TIMEOUT_S
+        while True:
+            try:
+                plan = plan_recovery(store, await self._collect_reports(store.directory.version), nodes, revision_bump)
+                break
+            except InvalidChangeError as error:
+                # A survivor that has just started, or is creating a replica, will report in a moment.
+                if not isinstance(error, SilentSurvivorError) or asyncio.get_running_loop().time() >= deadline_s:
+                    raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from None
+            await asyncio.sleep(0.2)
+        if plan.command is not None and not dry_run:
+            await self._submit(lambda _: plan.command)
+        return plan
+
+    async def _current_frontend(self) -> ClusterFrontend:
+        """Return the cluster group's frontend once its store has all changes so far."""
         frontend = self._frontend()
         if frontend is None:
             raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "this node is not a member of a cluster yet")
@@ -89,6 +116,11 @@ class ShardOperations:
         if not await _catch_up(frontend):
             message = "the cluster group has no leader with a quorum: check `quorate status`, and try again"
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
+        return frontend
+
+    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None]) -> None:
+        """Plan a command with the current state and replicate it. Plan again if the state changes in between."""
+        frontend = await self._current_frontend()
         for _ in range(MAX_ATTEMPTS):
             try:
                 command = plan(frontend.store)

@@ -24,6 +24,8 @@ class Topology(msgspec.Struct, frozen=True, array_like=True):
     """The nodes that hold each shard, including outgoing ones. A shard that runs on all members is left out."""
     next_shard: ShardId
     """The ID of the next new shard. A lower ID that the map lacks belongs to a dropped shard."""
+    lost_incarnations: dict[str, NodeId]
+    """The data directories that a shard recovery has fenced, which must be rejected right after a restart too."""
 
     @property
     def version(self) -> tuple[int, int]:
@@ -41,7 +43,7 @@ class Topology(msgspec.Struct, frozen=True, array_like=True):
 
 def topology_of(store: ClusterStore) -> Topology | None:
     """Return the topology in the cluster store, or None if no service has been resharded."""
-    shard_map, directory = store.shard_map, store.directory
+    shard_map, directory, state = store.shard_map, store.directory, store.sharding
     if shard_map is None:
         return None
     replicas = {
@@ -50,7 +52,7 @@ def topology_of(store: ClusterStore) -> Topology | None:
         if (replica_set := store.replica_set(group)) is not None
     }
     service = directory.groups[shard_map.groups[FIRST_SHARD]].service
-    return Topology(directory.version, service, shard_map, replicas, store.sharding.next_shard)
+    return Topology(directory.version, service, shard_map, replicas, state.next_shard, state.lost_incarnations)
 
 
 def shards_by_group(store: ClusterStore) -> dict[int, ShardId]:

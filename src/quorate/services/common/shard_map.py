@@ -24,6 +24,9 @@ from quorate.objects.protocol.slots import SLOT_COUNT
 ShardId: TypeAlias = int
 """Identifies a shard. IDs are never reused, so a late message cannot reach a different shard."""
 
+SlotSpans: TypeAlias = tuple[tuple[int, int], ...]
+"""Ranges of slots, each given by its first slot and the slot after its last one."""
+
 FIRST_SHARD: Final = 0
 """The shard with which a service starts. It owns all slots until the first reshard, and is never dropped."""
 MAX_SHARDS: Final = 256

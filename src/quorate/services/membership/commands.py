@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.services.common.shard_map import ShardId, SlotMove
+from quorate.services.common.shard_map import ShardId, SlotMove, SlotSpans
 from quorate.services.membership.directory import GroupRecord
 
 NO_NODE: Final = -1
@@ -254,6 +254,34 @@ class SetLeaderZone(Command, frozen=True, tag="SetLeaderZone"):
     zone: str
 
 
+class FenceNodes(Command, frozen=True, tag="FenceNodes"):
+    """Starts a shard recovery, or extends the one in progress, by retiring the data directories of lost nodes."""
+
+    incarnations: dict[int, str]
+    """The lost incarnation of each node."""
+    revision_bump: int
+
+
+class StartEpoch(Command, frozen=True, tag="StartEpoch"):
+    """Makes `source` the only voter of a shard that has lost its quorum. The two versions are those of the plan."""
+
+    membership_version: int
+    replica_set_version: int
+    shard: ShardId
+    source: int
+    first_index: int
+    term: int
+
+
+class FinishRecovery(Command, frozen=True, tag="FinishRecovery"):
+    """Ends a shard recovery, and gives the slot map the version with which the shards were reconciled."""
+
+    map_version: int
+    move: SlotMove | None = None
+    """The slot move that turned out to be complete, if any."""
+    lost_slots: SlotSpans = ()
+
+
 AnyCommand: TypeAlias = (
     FormCluster
     | Add
@@ -278,6 +306,9 @@ AnyCommand: TypeAlias = (
     | MarkBalanced
     | SetLabels
     | SetLeaderZone
+    | FenceNodes
+    | StartEpoch
+    | FinishRecovery
 )
 
 _DECODER: Final = msgspec.msgpack.Decoder(AnyCommand)

@@ -20,6 +20,20 @@ MAX_GROUPS: Final = 1_024
 NOT_SEEDED: Final = "the cluster is still starting: try again in a moment"
 
 
+class Epoch(msgspec.Struct, frozen=True, array_like=True):
+    """The start of a shard's current history, after a recovery (see `node.sharding.recovery`)."""
+
+    first_replica_id: int
+    """The ID of the source's new replica. Lower IDs belong to earlier epochs."""
+    source: int
+    """The node from whose replica the epoch continues."""
+    first_index: int
+    """The log index of the epoch's first snapshot. Revisions continue from this number too."""
+    term: int
+    map_version: int
+    """The `ShardRecovery.map_version` at the start of the epoch."""
+
+
 class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
     """The nodes that hold the replicas of a group which does not run on all members."""
 
@@ -33,6 +47,18 @@ class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
     """The number of changes so far."""
     reached_version: int = 0
     """The version that the group has committed."""
+    epoch: Epoch | None = None
+    """None unless the group has been recovered."""
+
+    @property
+    def first_replica_id(self) -> int:
+        """The lowest replica ID of the current epoch."""
+        return 0 if self.epoch is None else self.epoch.first_replica_id
+
+    @property
+    def is_starting_epoch(self) -> bool:
+        """Whether the survivors of a recovery still keep their old replicas, in case the epoch's source is lost too."""
+        return self.reached_version < self.first_replica_id
 
     @property
     def is_changing(self) -> bool:
@@ -46,8 +72,10 @@ class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
     def is_current(self, sender: int, sender_replica: int, recipient: int, recipient_replica: int) -> bool:
         """Return whether a message is for the recipient's replica, and is not from a replica that has left.
 
-        The sender may have been added by a later version than this one.
+        The sender may have been added by a later version than this one. A replica of an earlier epoch takes no part.
         """
+        if self.epoch is not None and min(sender_replica, recipient_replica) < self.epoch.first_replica_id:
+            return False
         return recipient_replica == self.replica_ids.get(recipient) and (
             sender_replica == self.replica_ids.get(sender) or sender_replica > self.version
         )
@@ -112,3 +140,8 @@ class GroupDirectory(msgspec.Struct, frozen=True, array_like=True):
 def replica_identity(incarnation: str, replica_id: int) -> str:
     """Return the name under which configurations list a replica, and under which its votes count."""
     return f"{incarnation}/{replica_id}" if replica_id else incarnation
+
+
+def incarnation_of(identity: str) -> str:
+    """Return the incarnation from which `replica_identity` formed `identity`."""
+    return identity.partition("/")[0]

@@ -24,6 +24,7 @@ from quorate.services.membership.directory import (
     FIRST_CREATED_GROUP,
     MAX_GROUPS,
     NOT_SEEDED,
+    Epoch,
     GroupDirectory,
     GroupRecord,
     ReplicaSet,
@@ -158,7 +159,7 @@ class GroupRegistry:
         current = None if record is None else record.replica_set
         if current is not None and current.is_changing and version == current.version:
             replica_ids = {node: current.replica_ids[node] for node in current.nodes}
-            replica_set = ReplicaSet(current.nodes, replica_ids, version, version)
+            replica_set = ReplicaSet(current.nodes, replica_ids, version, version, current.epoch)
             self.directory = self.directory.with_record(replace(self.directory.groups[group], replica_set=replica_set))
 
     # --- steps of other commands -------------------------------------------------------------
@@ -194,9 +195,26 @@ class GroupRegistry:
             return
         version = current.version + 1
         # A node whose removal is still in progress has kept its replica, and with it its replica ID.
-        replica_ids = dict(sorted((dict.fromkeys(nodes, version) | current.replica_ids).items()))
-        replica_set = ReplicaSet(nodes, replica_ids, version, current.reached_version)
+        added = [node for node in nodes if current.replica_ids.get(node, -1) < current.first_replica_id]
+        replica_ids = dict(sorted((current.replica_ids | dict.fromkeys(added, version)).items()))
+        replica_set = ReplicaSet(nodes, replica_ids, version, current.reached_version, current.epoch)
         self.directory = self.directory.with_record(replace(record, replica_set=replica_set))
+
+    def start_epoch(self, group: int, epoch: Epoch, incarnation: str, nodes: Sequence[int]) -> None:
+        """Make the epoch's source the only voter of a group, which then moves to `nodes`. Only commands may call this.
+
+        The other survivors keep their old replicas until the group has reported the new version.
+        """
+        record, version = self.directory.groups[group], epoch.first_replica_id
+        current = record.replica_set
+        assert current is not None and version == current.version + 1
+        replica_ids = dict(sorted((current.replica_ids | dict.fromkeys([epoch.source, *nodes], version)).items()))
+        replica_set = ReplicaSet(tuple(sorted(nodes)), replica_ids, version, current.reached_version, epoch)
+        voters = {epoch.source: replica_identity(incarnation, version)}
+        initial = Configuration.make(self.configuration_for(replica_set).version - 1, voters)
+        self.directory = self.directory.with_record(
+            replace(record, initial_configuration=initial, replica_set=replica_set)
+        )
 
     def advance_unaffected_groups(self, previous_version: int, previous_members: dict[int, Member]) -> None:
         """Count groups whose members have not changed as up to date, so that they block nothing without a quorum."""

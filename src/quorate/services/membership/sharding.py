@@ -17,7 +17,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from quorate.services.common.shard_map import FIRST_SHARD, MAX_SHARDS, ShardId, ShardMap, balanced_ranges
+from quorate.services.common.shard_map import FIRST_SHARD, MAX_SHARDS, ShardId, ShardMap, SlotSpans, balanced_ranges
 from quorate.services.membership.commands import (
     Drain,
     FinishSlotMove,
@@ -37,6 +37,21 @@ from quorate.services.membership.group_registry import GroupRegistry
 DEFAULT_REPLICA_COUNT: Final = 3
 STALE_PLAN: Final = "the plan is stale, because the shards or their replicas have changed in the meantime; try again"
 NOT_SHARDED: Final = "the cluster is not sharded: run `quorate shard reshard` first"
+RECOVERY_IN_PROGRESS: Final = "a shard recovery is in progress: follow it with `quorate shard list`, and try again"
+
+
+class ShardRecovery(msgspec.Struct, frozen=True, array_like=True):
+    """The progress or the result of a recovery of shards (see `recovery`)."""
+
+    map_version: int
+    """The version that the slot map gets at the end. It increases whenever reconciliation has to start again."""
+    nodes: tuple[int, ...] = ()
+    """The nodes that were declared lost."""
+    revision_bump: int = 0
+    shards: tuple[ShardId, ...] = ()
+    """The shards that have started a new epoch."""
+    lost_slots: SlotSpans = ()
+    is_finished: bool = False
 
 
 class ShardingState(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +75,15 @@ class ShardingState(msgspec.Struct, frozen=True, array_like=True):
     """The nodes that have received their share. Replicas move for the sake of balance only to the other nodes."""
     pinned: tuple[ShardId, ...] = ()
     """The shards that an operator has moved since the last `Rebalance`. They do not move for the sake of balance."""
+    recovery: ShardRecovery | None = None
+    """The latest shard recovery, if there has been one."""
+    lost_incarnations: dict[str, int] = {}
+    """The incarnations that recoveries have declared lost, each with the ID of its node."""
+
+    @property
+    def active_recovery(self) -> ShardRecovery | None:
+        """The recovery in progress. The slot map does not change while there is one."""
+        return None if self.recovery is None or self.recovery.is_finished else self.recovery
 
 
 class Cluster(Protocol):
@@ -104,6 +128,8 @@ def check_reshard(cluster: Cluster, service: str, shard_count: int) -> ShardMap:
     shard_map = state.shard_map or ShardMap({FIRST_SHARD: records[0].group})
     if shard_map.groups[FIRST_SHARD] != records[0].group:
         raise InvalidChangeError(f"only one service can be sharded, and it is not {service}")
+    if state.active_recovery is not None:
+        raise InvalidChangeError(RECOVERY_IN_PROGRESS)
     if shard_map.target:
         raise InvalidChangeError(
             f"a reshard to {len({slots.shard for slots in shard_map.target})} shards is already in progress, with "
@@ -162,6 +188,9 @@ class ShardingCommands:
         shard_map, move = self._require_map(), command.move
         if move.version <= shard_map.version:
             return
+        if self._cluster.sharding.active_recovery is not None:
+            # The source would purge its rows, although the target may be about to lose them.
+            raise InvalidChangeError(RECOVERY_IN_PROGRESS)
         expected = shard_map.next_move()
         if expected is None or replace(move, end=expected.end) != expected or not move.start < move.end <= expected.end:
             raise InvalidChangeError(f"{move} does not begin the slot map's next move, which is {expected}")
@@ -185,6 +214,8 @@ class ShardingCommands:
         current = replica_sets(cluster).get(command.shard)
         if current is None or command.directory_version != cluster.directory.version:
             raise InvalidChangeError(STALE_PLAN)
+        if current.is_starting_epoch:
+            raise InvalidChangeError(RECOVERY_IN_PROGRESS)
         nodes = self._check_nodes(command.nodes, [*current.replica_ids])
         cluster.group_registry.change_replica_set(shard_map.groups[command.shard], nodes)
         if command.is_pinned:
@@ -266,7 +297,7 @@ class ShardingCommands:
         cluster, shard_map = self._cluster, self._cluster.sharding.shard_map
         for shard, replica_set in replica_sets(cluster).items():
             previous = replica_set.reached_nodes
-            is_target = node in replica_set.nodes and node not in previous
+            is_target = node in replica_set.nodes and node not in previous and not replica_set.is_starting_epoch
             if shard_map is not None and is_target and all(other in cluster.members for other in previous):
                 cluster.group_registry.change_replica_set(shard_map.groups[shard], previous)
 

@@ -10,7 +10,8 @@ up can always be cancelled, and a learner can join at any time.
 
 The store also holds the group directory (see `group_registry`). A change of one group's replica set does not affect the
 other groups or the membership version. A member cannot leave while an explicit replica set lists it, and a
-membership change waits only for the explicit sets that contain a changed member. Shards are in `sharding`.
+membership change waits only for the explicit sets that contain a changed member. Shards are in `sharding`, and
+their recovery, which does not wait for a pending change, is in `recovery`.
 
 A rejected command changes nothing.
 """
@@ -38,6 +39,8 @@ from quorate.services.membership.commands import (
     CreateGroup,
     Drain,
     DropGroup,
+    FenceNodes,
+    FinishRecovery,
     FinishSlotMove,
     FormCluster,
     IncrementVersion,
@@ -54,6 +57,7 @@ from quorate.services.membership.commands import (
     SetLabels,
     SetLeaderZone,
     SetReplicas,
+    StartEpoch,
     StartReshard,
     Swap,
     UpdateAddresses,
@@ -65,6 +69,7 @@ from quorate.services.membership.directory import (
     ReplicaSet,
 )
 from quorate.services.membership.group_registry import GroupRegistry, format_ids
+from quorate.services.membership.recovery import RecoveryCommands
 from quorate.services.membership.sharding import ShardingCommands, ShardingState, replica_sets
 
 MAX_MEMBERS: Final = 9
@@ -127,6 +132,7 @@ class ClusterStore:
         shards = self._shards = ShardingCommands(self)
         registry = GroupRegistry(self, self._finish_change_if_complete, shards.on_service_dropped)
         self.group_registry: GroupRegistry = registry
+        recovery = RecoveryCommands(self, shards.finish_slot_move)
         self._handlers: Final[dict[type[AnyCommand], Callable[..., int | None]]] = {
             FormCluster: self._form,
             Add: self._add,
@@ -151,6 +157,9 @@ class ClusterStore:
             MarkBalanced: shards.mark_balanced,
             SetLabels: shards.set_labels,
             SetLeaderZone: shards.set_leader_zone,
+            FenceNodes: recovery.fence_nodes,
+            StartEpoch: recovery.start_epoch,
+            FinishRecovery: recovery.finish_recovery,
         }
 
     # --- queries -----------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Probl
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
 from quorate.services.objects.browse import ObjectsBrowser
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.coordinator import Coordinator
@@ -45,6 +45,7 @@ from quorate.services.objects.execution.result import (
     await_result,
     outcome_unknown,
 )
+from quorate.services.objects.resharding.reconciliation import on_reconcile, reconcile_shards
 from quorate.services.objects.routing.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
 from quorate.services.objects.routing.listing import KeyLister
 from quorate.services.objects.routing.locator import ShardLocator
@@ -60,6 +61,7 @@ from quorate.services.objects.routing.messages import (
     PeerMessenger,
     PreparePart,
     ReadObjects,
+    ReconcileSlots,
     ReleaseObjects,
     ResolveAttempts,
     RunTask,
@@ -75,7 +77,7 @@ from quorate.services.objects.store.commands import EnableOutbound, make_result_
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskManager, TaskQuery, TaskRequestError
 from quorate.services.objects.workers.client import WorkerClient
-from quorate.services.sharded import RouterHost
+from quorate.services.sharded import Reconciliation, RouterHost
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 
@@ -134,6 +136,7 @@ class ObjectsRouter:
         self.client.register(ResolveAttempts, lambda shard, request: shard.resolver.on_resolve(request))
         self.client.register(AskOutcome, lambda shard, request: shard.resolver.on_ask_outcome(request))
         self.client.register(OfferSlots, lambda shard, request: shard.mover.on_offer(request))
+        self.client.register(ReconcileSlots, on_reconcile)
         self.client.register(RunTask, lambda shard, request: shard.task_delivery.on_run_task(request))
         self.client.register(FindTask, lambda shard, request: shard.task_delivery.on_find_task(request))
 
@@ -390,6 +393,14 @@ class ObjectsRouter:
         self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[ShardId] = ()
     ) -> AsyncGenerator[bytes]:
         return self.eventual.anti_entropy.export(excluded, skipped, optional_shards)
+
+    async def reconcile_shards(
+        self, shard_map: ShardMap, recovered: Collection[ShardId], version: int
+    ) -> Reconciliation | None:
+        try:
+            return await reconcile_shards(self.client, shard_map, recovered, version)
+        except ShardGone:
+            return None
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`.

@@ -37,6 +37,7 @@ class LossyReplica:
         self.status = replica.status
         self.configuration = replica.configuration
         self.configuration_at = replica.configuration_at
+        self.log_after = replica.log_after
         self.committed_config_version = replica.committed_config_version
         self.quorum_contact_ms = replica.quorum_contact_ms
         self.uncommitted_bytes = replica.uncommitted_bytes

@@ -23,6 +23,7 @@ from quorate.services.objects.execution.result import (
     STRONG_READ,
     ObjectReadOptions,
     RequestResult,
+    check_session,
     locked_reason,
     refused,
     session_token,
@@ -159,6 +160,8 @@ class ReadOnlyCalls:
             else:
                 # Another leader may be elected before the deadline.
                 asyncio.get_running_loop().call_later(READ_RETRY_DELAY_S, self._await_consistency, read)
+        elif store.recovery.first_index and (lost := check_session(store, self._group, read.read_options)) is not None:
+            self._respond(read, lost)
         elif not store.ownership.owns_all and not store.ownership.owns(key_slot(target.key)):
             if read_info.level is ConsistencyLevel.STRONG:
                 self._respond(read, wrong_shard(False))

@@ -66,6 +66,20 @@ def session_token(store: ObjectsStore, group: Group) -> SessionToken:
     return SessionToken(store.ownership.version, ((store.shard, group.session_token()),))
 
 
+def check_session(store: ObjectsStore, group: Group, options: ObjectReadOptions) -> RequestResult | None:
+    """Return the error for a session read whose token dates from before the recovery of this shard, or None."""
+    if options.level is not ConsistencyLevel.SESSION:
+        return None
+    if not 0 < options.token.index_of(store.shard) < store.recovery.first_index:
+        return None
+    message = (
+        f"shard {store.shard} was recovered after it had lost its quorum, so writes that this session has seen may be "
+        "lost: continue with the token of this response"
+    )
+    problem = _error_result("session_lost", "SessionLost", message, shard=store.shard).problem
+    return RequestResult(problem=problem, token=session_token(store, group))
+
+
 def is_retryable(problem: Problem) -> bool:
     """Return whether to retry a task that failed with this problem, because fixed or newer code may succeed."""
     return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN_TARGET

@@ -31,6 +31,7 @@ from quorate.services.objects.execution.result import (
     KeyPage,
     ObjectReadOptions,
     RequestResult,
+    check_session,
     session_token,
     unavailable,
 )
@@ -93,9 +94,14 @@ class KeyLister:
         """Return all keys of these slots from `request.start` up to the result's `resume_key`, in order.
 
         Raises:
-            ScanFailed: The deadline, on the event loop's clock, has passed.
+            ScanFailed: The deadline, on the event loop's clock, has passed, or a shard has rejected the session.
         """
-        return _merge(await self.ask_owners(request, deadline_s, slots), slots)
+        responses: Sequence[ScannedKeys] = await self.ask_owners(request, deadline_s, slots)
+        scanned = _merge(responses, slots)
+        for response in responses:
+            if response.result.problem is not None:
+                raise ScanFailed(replace(response.result, token=scanned.result.token.merge(request.options.token)))
+        return scanned
 
     async def ask_owners(
         self, request: ScanKeys | ScanTasks, deadline_s: float, slots: range = ALL_SLOTS
@@ -153,6 +159,8 @@ class KeyLister:
         if info is None:
             return None
         store, start, end, limit = shard.store, request.start, request.end, request.limit
+        if (lost := check_session(store, shard.group, request.options)) is not None:
+            return ScannedKeys({}, None, store.held_slots(), lost)
         keys = store.objects.keys(start, end, limit + 1)
         if len(keys) > limit:
             end = keys.pop()

@@ -19,10 +19,10 @@ from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
-from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove
+from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove, SlotSpans
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
-from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, StoredTask, Task
+from quorate.services.objects.store.commands import Attempt, Prepare, Reconcile, Resolve, Slot, StoredTask, Task
 from quorate.services.objects.store.store import Aborted, ApplyResult
 from quorate.services.sharded import RouterHost
 
@@ -283,6 +283,23 @@ class OfferOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6
     obstacle: MoveObstacle
 
 
+class ReconcileSlots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):
+    """Asks a shard's leader to log a `Reconcile` during a shard recovery. The response is a `ReconcileOutcome`."""
+
+    command: Reconcile
+
+
+class ReconcileOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):
+    """The state of a shard after a `Reconcile`."""
+
+    slots: SlotSpans
+    """See `ObjectsStore.held_slots`."""
+    ownership_version: int
+    lost_slots: SlotSpans
+    in_doubt_count: int
+    """The number of transactions that were prepared before the shard's epoch began, and are not resolved yet."""
+
+
 RequestBody: TypeAlias = (
     ReadObjects
     | ReleaseObjects
@@ -297,9 +314,18 @@ RequestBody: TypeAlias = (
     | RunTask
     | FindTask
     | OfferSlots
+    | ReconcileSlots
 )
 ResponseBody: TypeAlias = (
-    ObjectRows | Vote | ReadOutcome | ScannedKeys | ScannedTasks | CommandOutcome | TaskOutcome | OfferOutcome
+    ObjectRows
+    | Vote
+    | ReadOutcome
+    | ScannedKeys
+    | ScannedTasks
+    | CommandOutcome
+    | TaskOutcome
+    | OfferOutcome
+    | ReconcileOutcome
 )
 
 

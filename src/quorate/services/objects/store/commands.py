@@ -12,7 +12,7 @@ from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpe
 from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
-from quorate.services.common.shard_map import SlotMove
+from quorate.services.common.shard_map import SlotMove, SlotSpans
 from quorate.services.common.table import Rows
 
 CHECKSUM_BYTES: Final = 4
@@ -324,8 +324,28 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """Whether no row is left, which ends the move on the source."""
 
 
+class Reconcile(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+    """Ends the slot moves up to `version` during a shard recovery, and assigns the shard its slots (see `recovery`)."""
+
+    version: _Counter
+    slots: SlotSpans | None = None
+    """The slots that the shard owns from now on. It deletes the rows of all others. None only seals the shard."""
+    map_version: _Counter = 0
+    """The version of the slot map from which `slots` were derived."""
+
+
 MoveCommand: TypeAlias = Drain | Release | Adopt | Purge
 TaskCommand: TypeAlias = RetryTask | CancelTask
 Command: TypeAlias = (
-    Commit | Postpone | Sweep | EnableOutbound | Prepare | Resolve | Decide | Forget | MoveCommand | TaskCommand
+    Commit
+    | Postpone
+    | Sweep
+    | EnableOutbound
+    | Prepare
+    | Resolve
+    | Decide
+    | Forget
+    | MoveCommand
+    | TaskCommand
+    | Reconcile
 )

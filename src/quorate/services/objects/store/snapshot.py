@@ -11,6 +11,7 @@ from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.ownership import StateRange
+from quorate.services.objects.store.recovery import RecoveryState
 
 FORMAT_VERSION: Final = 4
 TABLE_COUNT: Final = 8
@@ -40,6 +41,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
     """`Ownership.ranges`."""
     ownership_version: int
     released: SlotMove | None
+    recovery: RecoveryState
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):

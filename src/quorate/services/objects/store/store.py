@@ -11,7 +11,8 @@ The state consists of:
 - `results`, the cached results that make retries safe (`result_cache`);
 - `tasks`, the scheduled tasks and dead letters (`task_table`);
 - `prepared` and `decisions`, the state of cross-shard transactions (`two_phase`);
-- `ownership`, the slots that the shard owns (`ownership` and `slot_moves`).
+- `ownership`, the slots that the shard owns (`ownership` and `slot_moves`);
+- `recovery`, the state of the latest shard recovery (`recovery`).
 
 The store's time follows the log's timestamps, which never decrease. If a leader with a fast clock has advanced them, a
 later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains why that is safe.
@@ -29,10 +30,11 @@ import msgspec
 
 from quorate.common.runtime import format_version
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove, SlotSpans
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
+    TIMESTAMP_BYTES,
     Adopt,
     Attempt,
     CancelTask,
@@ -46,6 +48,7 @@ from quorate.services.objects.store.commands import (
     Postpone,
     Prepare,
     Purge,
+    Reconcile,
     Release,
     Resolve,
     RetryTask,
@@ -55,11 +58,13 @@ from quorate.services.objects.store.commands import (
     Task,
     TaskCommand,
     TaskRole,
+    key_timestamp_ms,
     object_slot,
     time_prefix,
 )
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.ownership import Ownership, SlotState
+from quorate.services.objects.store.recovery import RecoveryState, subtract_slots
 from quorate.services.objects.store.result_cache import EvictedRanges, ResultCache
 from quorate.services.objects.store.slot_moves import is_valid
 from quorate.services.objects.store.snapshot import (
@@ -141,6 +146,7 @@ class ObjectsStore:
     def __init__(self, shard: ShardId = FIRST_SHARD) -> None:
         self.shard = shard
         self.ownership = Ownership(_ALL_SLOTS if shard == FIRST_SHARD else ())
+        self.recovery = RecoveryState()
         self.move_size_divisor = 1
         """Divides the sizes of the parts and batches of slot moves. The simulator's small stores raise it."""
         self.cluster_format = format_version.OLDEST
@@ -154,7 +160,7 @@ class ObjectsStore:
         self.results = ResultCache()
         self.tasks = TaskTable()
         self.outbound_paused = False
-        """Set by a restore. No outbound HTTP request is sent until an `EnableOutbound`."""
+        """Set by a restore or recovery. No outbound HTTP request is sent until an `EnableOutbound`."""
         self.outbound_resumed = False
         """Whether an `EnableOutbound` was applied since the last restore."""
         self.locks: Final = LockTable()
@@ -202,6 +208,8 @@ class ObjectsStore:
                 future_limit_key = self._future_limit_key()
             elif isinstance(command, RetryTask | CancelTask):
                 outcomes.append(self._change_task(command))
+            elif isinstance(command, Reconcile):
+                outcomes.append(self._reconcile(command))
             else:
                 outcomes.append(self._apply_two_phase(command))
         if self.decisions:
@@ -439,7 +447,7 @@ class ObjectsStore:
         ownership, move = self.ownership, command.move
         if isinstance(command, Purge):
             return self._purge(command) if move == ownership.released else self.revision
-        if move.version <= ownership.version:
+        if move.version <= max(ownership.version, self.recovery.sealed_version):
             is_repeated = isinstance(command, Adopt) or move == ownership.released
             return self.revision if is_repeated else Aborted(AbortReason.WRONG_SHARD)
         if ownership.released is not None:
@@ -505,6 +513,58 @@ class ObjectsStore:
         """Take over the pause of the shard whose slots are adopted, unless the operator has resumed this shard."""
         self.outbound_paused = self.outbound_paused or (is_paused and not self.outbound_resumed)
 
+    # --- shard recovery (see `recovery`) -----------------------------------------------------
+
+    def start_epoch(self, first_index: int, map_version: int, *, has_data: bool) -> None:
+        """Implement `quorate.services.sharded.ShardStore`."""
+        self.prepare_restore(max(first_index - self.revision, 1))
+        released = self.recovery.suspended_release or self.ownership.released
+        self.recovery = RecoveryState(first_index, map_version, 0, self.held_slots() if has_data else (), released)
+        self.ownership = Ownership((), self.ownership.version)
+
+    def held_slots(self) -> SlotSpans:
+        """Return the slots that the store owns, or owned before it was suspended."""
+        suspended = self.recovery.suspended_slots
+        return subtract_slots(span[:2] for span in self.ownership.ranges()) if suspended is None else suspended
+
+    def _reconcile(self, command: Reconcile) -> ApplyResult:
+        state, version, slots = self.recovery, command.version, command.slots
+        if not all(0 <= start <= end <= SLOT_COUNT for start, end in slots or ()):
+            return Aborted(AbortReason.INVALID_COMMAND)
+        if version < state.sealed_version:
+            return Aborted(AbortReason.WRONG_SHARD)
+        if slots is None or version == state.reconciled_version:
+            self.recovery = msgspec.structs.replace(state, sealed_version=version)
+            return self.revision
+        held, released = self.held_slots(), state.suspended_release or self.ownership.released
+        if released is not None and released.version > command.map_version:
+            held += ((released.start, released.end),)
+        lost = subtract_slots([*state.lost_slots, *subtract_slots(slots, held)])
+        self.recovery = RecoveryState(state.first_index, version, version, lost_slots=lost)
+        owned = [(start, end, SlotState.OWNED) for start, end in slots]
+        self.ownership = Ownership(owned, max(self.ownership.version, command.map_version))
+        self._purge_foreign_rows(subtract_slots([(0, SLOT_COUNT)], slots))
+        self.revision += 1
+        return self.revision
+
+    def _purge_foreign_rows(self, spans: SlotSpans) -> None:
+        """Delete the rows of the slots that are not owned. It scans every table, which only a recovery can afford."""
+
+        def keys(table: Table) -> list[bytes]:
+            return table.keys(b"", None, len(table))
+
+        owns = self.ownership.owns
+        for key in keys(self.objects):
+            if not owns(object_slot(key)):
+                self.objects.delete(key)
+        stored_ms = {key[TIMESTAMP_BYTES:]: key_timestamp_ms(key) for key in keys(self.results.opaque_index)}
+        for start, end in spans:
+            self.results.purge(keys(self.results.rows), stored_ms, start, end)
+            self.tasks.purge(keys(self.tasks.rows), start, end)
+            self.decisions.purge(keys(self.decisions.table), start, end)
+            # A slot is released only without locks, so the lost part of the log has resolved these transactions.
+            self.prepared.purge(start, end)
+
     # --- reads -------------------------------------------------------------------------------
 
     def needs_sweep(self, expire_before_ms: int) -> bool:
@@ -560,6 +620,7 @@ class ObjectsStore:
             self.ownership.ranges(),
             self.ownership.version,
             self.ownership.released,
+            self.recovery,
         )
         return SnapshotWriter(header, tables)
 
@@ -589,6 +650,7 @@ class ObjectsStore:
         self.prepared, self.decisions = PreparedTransactions(self.locks, prepared), decisions
         self.shard = header.shard
         self.ownership = Ownership(header.slots, header.ownership_version, header.released)
+        self.recovery = header.recovery
         self.log_time_ms = header.log_time_ms
         self.clock_ms = header.clock_ms
         self.outbound_paused, self.outbound_resumed = header.outbound_paused, header.outbound_resumed
@@ -629,7 +691,7 @@ class ObjectsStore:
         table_index, start, end = msgspec.msgpack.decode(part, type=tuple[int, bytes, bytes | None])
         crc = crc32(b"%d %d" % (self.revision, self.time_ms))
         if table_index == _DECISIONS_TABLE_INDEX:
-            ownership = self.ownership.version, self.ownership.ranges(), self.ownership.released
+            ownership = self.ownership.version, self.ownership.ranges(), self.ownership.released, self.recovery
             crc = crc32(msgspec.msgpack.encode((self.clock_ms, *ownership)), crc)
         return self._tables()[table_index].checksum(start, end, crc)
 

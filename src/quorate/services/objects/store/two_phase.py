@@ -67,6 +67,16 @@ class PreparedTransactions:
         """Return whether a prepared transaction holds a lock in a slot of [start, end)."""
         return any(start <= slot < end for prepare in self._by_id.values() for slot, _ in slots_of(prepare.commit))
 
+    def count_before(self, revision: int) -> int:
+        """Return the number of transactions that were prepared before the store reached this revision."""
+        return sum((self.table.get(attempt_id) or (0, b""))[0] < revision for attempt_id in self._by_id)
+
+    def purge(self, start: int, end: int) -> None:
+        """Discard the transactions that hold a lock in a slot of [start, end)."""
+        for attempt_id, prepare in [*self._by_id.items()]:
+            if any(start <= slot < end for slot, _ in slots_of(prepare.commit)):
+                self.pop(attempt_id)
+
     def add(self, prepare: Prepare, revision: int) -> None:
         """Record a validated transaction and take its locks."""
         self.table.put(prepare.attempt.id, revision, msgspec.msgpack.encode(prepare))

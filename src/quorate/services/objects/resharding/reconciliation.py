@@ -1,0 +1,60 @@
+"""Gives each slot exactly one owner after shards were recovered. `store.recovery` explains the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove
+from quorate.services.objects.resharding.mover import MovingShard
+from quorate.services.objects.routing.messages import ReconcileOutcome, ReconcileSlots
+from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient
+from quorate.services.objects.store.commands import Reconcile
+from quorate.services.objects.store.recovery import subtract_slots
+from quorate.services.sharded import Reconciliation
+
+
+async def reconcile_shards(
+    client: ShardClient, shard_map: ShardMap, recovered: Collection[ShardId], version: int
+) -> Reconciliation:
+    """Implement `quorate.services.sharded.Router.reconcile_shards`."""
+    shards, move, adopted = {*recovered}, shard_map.next_move(), None
+    if move is not None:
+        shards |= {move.source, move.target}
+        adopted = _adopted_part(move, await client.request(move.target, ReconcileSlots(Reconcile(version))))
+    ranges = (shard_map if adopted is None else shard_map.with_move(adopted)).ranges
+    requests = {
+        shard: ReconcileSlots(
+            Reconcile(version, tuple((r.start, r.end) for r in ranges if r.shard == shard), shard_map.version)
+        )
+        for shard in sorted(shards)
+    }
+    outcomes: dict[ShardId, ReconcileOutcome] = {}
+    # A recovered shard may need another one to decide its prepared transactions, so all get their slots first.
+    while unfinished := [shard for shard in requests if shard not in outcomes or outcomes[shard].in_doubt_count]:
+        if outcomes:
+            await asyncio.sleep(4 * RETRY_DELAY_S)
+        for shard in unfinished:
+            outcomes[shard] = await client.request(shard, requests[shard])
+    lost = [span for shard in sorted(recovered) for span in outcomes[shard].lost_slots]
+    return Reconciliation(adopted, subtract_slots(lost))
+
+
+def _adopted_part(move: SlotMove, target: ReconcileOutcome) -> SlotMove | None:
+    """Return the first slots of a move if its sealed target has adopted them."""
+    if target.ownership_version != move.version:
+        return None
+    end = next((end for start, end in target.slots if start <= move.start < end), None)
+    return None if end is None else replace(move, end=min(end, move.end))
+
+
+async def on_reconcile(shard: MovingShard, request: ReconcileSlots) -> ReconcileOutcome | None:
+    """Log a `Reconcile` on a shard's leader, and describe the store. Return None if it may not have been applied."""
+    if not isinstance(await shard.submit(msgspec.msgpack.encode(request.command), shard.group.leadership.term), int):
+        return None
+    store = shard.store
+    in_doubt_count = store.prepared.count_before(store.recovery.first_index)
+    return ReconcileOutcome(store.held_slots(), store.ownership.version, store.recovery.lost_slots, in_doubt_count)

@@ -1,0 +1,283 @@
+"""Tests the recovery of shards that have lost their quorum, on simulated nodes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Sequence
+
+import pytest
+
+from quorate.lab.simulation.harness.cluster import node_host
+from quorate.lab.simulation.invariants.shards import find_leftover
+from quorate.node.membership.peer_admission import RemovedFromClusterError
+from quorate.node.sharding.recovery import RecoveryPlan
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
+from quorate.services.api import ClusterChangeError, ConsistencyLevel
+from quorate.services.membership.sharding import ShardRecovery, replica_sets
+from quorate.services.membership.store import ClusterStore
+from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
+from tests.support.objects_cluster import Cluster, sharded_cluster
+
+pytestmark = pytest.mark.integration
+
+BUMP = 1_000_000
+CELLS = [ObjectName("cell", f"c{number}") for number in range(40)]
+
+
+def store_of(cluster: Cluster) -> ClusterStore:
+    stores = [cluster.nodes.nodes[node].members for node in cluster.routers()]
+    return max(stores, key=lambda store: (store.directory.version, store.sharding.version))
+
+
+def wait_until_placed(cluster: Cluster, replica_count: int = 3) -> None:
+    def is_placed() -> bool:
+        store = store_of(cluster)
+        sets = replica_sets(store).values()
+        is_moving = store.shard_map is None or store.shard_map.target or store.pending_groups()
+        return not is_moving and all(len(each.nodes) == replica_count and not each.is_changing for each in sets)
+
+    cluster.wait_until(is_placed)
+
+
+def filled_cluster(node_count: int, shard_count: int, replica_count: int = 3) -> Cluster:
+    cluster = sharded_cluster(node_count, shard_count, replica_count)
+    wait_until_placed(cluster, replica_count)
+    for cell in CELLS:
+        assert cluster.add(0, cell, 1).problem is None
+    cluster.sleep(0.5)
+    return cluster
+
+
+def nodes_of(cluster: Cluster, shard: int) -> tuple[int, ...]:
+    return replica_sets(store_of(cluster))[shard].nodes
+
+
+def cells_of(cluster: Cluster, shard: int) -> list[ObjectName]:
+    shard_map = store_of(cluster).shard_map
+    assert shard_map is not None
+    return [cell for cell in CELLS if shard_map.owner(key_slot(cell.key)) == shard]
+
+
+def kill(cluster: Cluster, nodes: Collection[int]) -> None:
+    for node in nodes:
+        cluster.nodes.kill(node)
+
+
+def boot(cluster: Cluster, node: int) -> None:
+    cluster.boot(node)
+    cluster.wait_until(lambda: node not in cluster.nodes.starting)
+
+
+def start_recovery(cluster: Cluster, lost: Sequence[int]) -> RecoveryPlan:
+    cluster.wait_until(lambda: cluster.nodes.leader(0) is not None)
+    node = cluster.nodes.leader(0)
+    assert node is not None
+    return cluster.run(node, cluster.nodes.nodes[node].shard_operations.recover(lost, BUMP))
+
+
+def finish_recovery(cluster: Cluster, replica_count: int = 3) -> ShardRecovery:
+    cluster.wait_until(lambda: store_of(cluster).sharding.active_recovery is None)
+    wait_until_placed(cluster, replica_count)
+    cluster.sleep(2)
+    store = store_of(cluster)
+    assert store.shard_map is not None and store.sharding.recovery is not None
+    for router in cluster.routers().values():
+        assert [find_leftover(shard.store, store.shard_map) for shard in router.shards.values()] == [""] * len(
+            router.shards
+        )
+    return store.sharding.recovery
+
+
+def recover(cluster: Cluster, lost: Sequence[int], replica_count: int = 3) -> ShardRecovery:
+    start_recovery(cluster, lost)
+    return finish_recovery(cluster, replica_count)
+
+
+def read(cluster: Cluster, cell: ObjectName, options: ObjectReadOptions = STRONG_READ) -> RequestResult:
+    node = min(cluster.routers())
+    return cluster.run(node, cluster.frontend(node).call(cell, "", b"{}", read_options=options))
+
+
+def counts(cluster: Cluster, cells: Sequence[ObjectName] = CELLS) -> list[int]:
+    return [json.loads(read(cluster, cell).value)["n"] or 0 for cell in cells]
+
+
+def test_writes_that_the_survivor_missed_are_lost_and_clients_can_tell() -> None:
+    cluster = filled_cluster(5, 5)
+    survivor, *lost = nodes_of(cluster, 0)
+    cell = cells_of(cluster, 0)[0]
+    kill(cluster, [survivor])
+    cluster.sleep(3)
+    token = cluster.add(lost[0], cell, 1).token
+    revision = read(cluster, cell).revision
+    kill(cluster, lost)
+    boot(cluster, survivor)
+
+    recovery = recover(cluster, lost)
+
+    assert 0 in recovery.shards and len(recovery.shards) < 5 and not recovery.lost_slots
+    assert counts(cluster) == [1] * len(CELLS)
+    assert read(cluster, cell).revision > revision
+    session = ObjectReadOptions(ConsistencyLevel.SESSION, token=token)
+    listing = cluster.run(survivor, cluster.frontend(survivor).list("cell", read_options=session)).result
+    for result in (read(cluster, cell, session), listing):
+        assert result.problem is not None and result.problem.code == "session_lost"
+        renewed = ObjectReadOptions(ConsistencyLevel.SESSION, token=token.merge(result.token))
+        assert read(cluster, cell, renewed).problem is None
+    for shard in range(5):
+        assert {r.store.outbound_paused for r in cluster.replicas(shard).values()} == {shard in recovery.shards}
+
+
+def test_most_up_to_date_survivor_is_chosen_and_every_survivor_must_respond() -> None:
+    cluster = filled_cluster(9, 1, 5)
+    behind, ahead, *lost = nodes_of(cluster, 0)
+    kill(cluster, [behind])
+    cluster.sleep(3)
+    assert cluster.add(ahead, CELLS[0], 1).problem is None
+    cluster.sleep(0.5)
+    kill(cluster, [ahead, *lost])
+    boot(cluster, behind)
+    with pytest.raises(ClusterChangeError, match=f"node {ahead} may have its most recent data"):
+        start_recovery(cluster, lost)
+
+    boot(cluster, ahead)
+    recover(cluster, lost, 5)
+
+    assert counts(cluster, CELLS[:2]) == [2, 1]
+
+
+def test_shard_without_a_survivor_starts_empty_and_its_slots_are_reported() -> None:
+    cluster = filled_cluster(3, 3, 1)
+    lost, cells = nodes_of(cluster, 0), cells_of(cluster, 0)
+    kill(cluster, lost)
+
+    recovery = recover(cluster, lost, 1)
+
+    assert sum(end - start for start, end in recovery.lost_slots) in (SLOT_COUNT // 3, SLOT_COUNT // 3 + 1)
+    assert counts(cluster) == [cell not in cells for cell in CELLS]
+    assert cluster.add(min(cluster.routers()), cells[0], 1).value == b"1"
+
+
+@pytest.mark.parametrize(("before", "after"), [(2, 4), (4, 2)])
+def test_survivor_that_missed_a_reshard_gets_the_slots_of_the_map(before: int, after: int) -> None:
+    cluster = filled_cluster(7, before)
+    survivor, *lost = nodes_of(cluster, 0)
+    kill(cluster, [survivor])
+    cluster.sleep(3)
+    cluster.reshard(after)
+    kill(cluster, lost)
+    boot(cluster, survivor)
+
+    recovery = recover(cluster, lost)
+
+    assert bool(recovery.lost_slots) == (after < before)
+    assert counts(cluster) == [
+        not any(start <= key_slot(cell.key) < end for start, end in recovery.lost_slots) for cell in CELLS
+    ]
+
+
+@pytest.mark.parametrize("role", ["source", "target"])
+@pytest.mark.parametrize("step", ["released", "partly adopted", "adopted"])
+def test_slot_move_in_progress_loses_nothing(role: str, step: str) -> None:
+    """The survivor has missed the move, and the map has not recorded it."""
+    cluster = filled_cluster(7, 2)
+    survivor, *lost = nodes_of(cluster, 1 if role == "source" else 0)
+    for shard in (0, 1):
+        for replica in cluster.replicas(shard).values():
+            replica.store.move_size_divisor = 200
+    kill(cluster, [survivor])
+    cluster.sleep(3)
+    source, target = (cluster.shard(cluster.leader_of(shard), shard).store for shard in (1, 0))
+    object_count, slot_count = len(target.objects), target.ownership.slot_count
+    conditions: dict[str, Callable[[], bool]] = {
+        "released": lambda: source.ownership.released is not None,
+        "partly adopted": lambda: len(target.objects) > object_count,
+        "adopted": lambda: target.ownership.slot_count > slot_count,
+    }
+    node = cluster.nodes.leader(0)
+    assert node is not None
+    cluster.simulation.start(cluster.nodes.machine(node), cluster.nodes.nodes[node].shard_operations.reshard(1), "")
+    cluster.simulation.step_while(lambda: not conditions[step]())
+    kill(cluster, lost)
+    if step == "adopted":
+        # The source's leader must not report the move before the recovery begins.
+        restarted = [node for node in nodes_of(cluster, 1) if node in cluster.routers()]
+        kill(cluster, restarted)
+        for node in restarted:
+            boot(cluster, node)
+    boot(cluster, survivor)
+
+    assert not recover(cluster, lost).lost_slots
+    assert counts(cluster) == [1] * len(CELLS)
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.26])
+def test_recovery_continues_after_a_power_loss_and_rejects_the_lost_nodes_at_once(delay_s: float) -> None:
+    cluster = filled_cluster(5, 3)
+    _, *lost = nodes_of(cluster, 0)
+    kill(cluster, lost)
+    start_recovery(cluster, lost)
+    cluster.sleep(delay_s)
+    survivors = [*cluster.routers()]
+    for node in survivors:
+        cluster.nodes.kill(node, power_loss=True)
+    for node in survivors:
+        boot(cluster, node)
+    cluster.sleep(5)
+    assert start_recovery(cluster, lost).command is None
+    finish_recovery(cluster)
+
+    # A survivor that has just restarted, and has no quorum, knows of the recovery only from its WAL.
+    exits: dict[int, BaseException] = {}
+    cluster.nodes.on_exit = lambda node, error, _: exits.update({node: error})
+    kill(cluster, survivors)
+    for node in (survivors[0], *lost):
+        cluster.boot(node)
+    cluster.wait_until(lambda: len(exits) == 2)
+    assert all(isinstance(exits[node], RemovedFromClusterError) for node in lost)
+    for node in survivors[1:]:
+        boot(cluster, node)
+    assert counts(cluster) == [1] * len(CELLS)
+
+
+def test_other_survivor_takes_over_if_the_chosen_one_is_lost_too() -> None:
+    cluster = filled_cluster(9, 1, 5)
+    lost = [*nodes_of(cluster, 0)[2:]]
+    kill(cluster, lost)
+    start_recovery(cluster, lost)
+    cluster.simulation.step_while(lambda: replica_sets(store_of(cluster))[0].epoch is None)
+    epoch = replica_sets(store_of(cluster))[0].epoch
+    assert epoch is not None
+    kill(cluster, [epoch.source])
+
+    assert not recover(cluster, [*lost, epoch.source], 5).lost_slots
+    assert counts(cluster) == [1] * len(CELLS)
+
+
+def test_lost_node_that_still_reaches_a_survivor_is_disconnected() -> None:
+    cluster = filled_cluster(5, 5)
+    survivor, running, dead = nodes_of(cluster, 0)
+    operator = next(node for node in cluster.routers() if node not in (survivor, running, dead))
+    exits: list[int] = []
+    cluster.nodes.on_exit = lambda node, error, _: exits.append(node)
+    kill(cluster, [dead])
+    cluster.simulation.network.cut(node_host(running), node_host(operator))
+    cluster.simulation.network.cut(node_host(operator), node_host(running))
+    cluster.sleep(10)
+
+    cluster.run(operator, cluster.nodes.nodes[operator].shard_operations.recover([running, dead], BUMP))
+    finish_recovery(cluster)
+
+    assert exits == [running]
+    assert counts(cluster) == [1] * len(CELLS)
+
+
+def test_nothing_changes_unless_a_shard_has_lost_its_quorum() -> None:
+    cluster = filled_cluster(5, 2)
+    kill(cluster, [4])
+    assert start_recovery(cluster, [4]).command is None
+    for nodes, problem in (([0, 4], "node 0 is running"), ([7], "there is no node 7")):
+        with pytest.raises(ClusterChangeError, match=problem):
+            start_recovery(cluster, nodes)
+    assert store_of(cluster).sharding.recovery is None
