@@ -49,6 +49,7 @@ from quorate.services.membership import store as cluster_store
 from quorate.services.objects.eventual import messages as eventual_messages
 from quorate.services.objects.eventual import records as eventual_records
 from quorate.services.objects.eventual import requests as eventual_requests
+from quorate.services.objects.eventual import views as eventual_views
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
@@ -74,6 +75,9 @@ _CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
 _SLOTS = SlotContext(start=93, end=94, context=_CONTEXT)
 _DELTA = eventual_records.ObjectDelta(key=b"b95", state=b"b96", context=_CONTEXT)
 _PROBLEM = objects_messages.Problem("s80", "s81", "s82")
+_VIEW = eventual_views.View(voters={71: "s72"}, learners={73: "s74"})
+_VIEW_HISTORY = eventual_views.ViewHistory(start=75, end=76, settled=_VIEW, later=(_VIEW,))
+_DIGEST = eventual_messages.Digest(key=b"b77", context=_CONTEXT, state=78)
 _EVENTUAL_OPTIONS = eventual_requests.EventualOptions(
     replicas=eventual_requests.Replicas.QUORUM, required=(_SLOTS,), timeout_s=83.5
 )
@@ -432,9 +436,19 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     eventual_records.SetIdentity(replica_id="s1", last_dot=2, sealed=((3, 4),)),
     eventual_records.LoadRows(rows=[(b"b1", b"b2")], extra_contexts={b"b3": _CONTEXT}, reset_keys=[b"b4"]),
     eventual_messages.Push(records=[b"b1"]),
-    eventual_messages.Logged(),
+    _VIEW,
+    _VIEW_HISTORY,
+    _DIGEST,
+    eventual_records.SetViews(histories=[_VIEW_HISTORY]),
+    eventual_records.Patch(key=b"b1", changed=b"b2", removed=[("s3", 4)], context=_CONTEXT),
+    eventual_messages.WriteReplica(digest=_DIGEST, timeout_s=1.5),
+    eventual_messages.FetchBuckets(key=b"b1", hashes=[2]),
+    eventual_messages.FetchedBuckets(buckets={1: b"b2"}, context=_CONTEXT),
+    eventual_messages.ListViews(ranges=[(1, 2)]),
+    eventual_messages.ViewList(histories=[_VIEW_HISTORY]),
+    eventual_messages.Logged(view=_VIEW),
     eventual_messages.ReadReplica(key=b"b1"),
-    eventual_messages.ReplicaState(state=_DELTA, is_replica=True, peers=(1,)),
+    eventual_messages.ReplicaState(digest=_DIGEST, view=_VIEW, peers=(1,)),
     eventual_messages.Forward(
         target=objects_messages.ObjectName("s1", "s2"),
         call=objects_messages.Call("s3", b"b4", "s5"),
@@ -442,14 +456,15 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     eventual_messages.Forwarded(result=_EVENTUAL_RESULT),
     eventual_messages.ListKeys(type_name="s1", after_key="s2", limit=3),
-    eventual_messages.KeyList(keys=["s1"], contexts=[_SLOTS], held=[(2, 3)], peers=(1,)),
+    eventual_messages.KeyList(keys=["s1"], contexts=[_SLOTS], held=[(2, 3, _VIEW)], peers=(1,)),
     eventual_messages.Summaries(ranges=[_RANGE_SUMMARY]),
     eventual_messages.HandedOff(handoff_id=1),
     eventual_messages.DescribeSpans(start=1, end=2, spans=[(3, 4)]),
     eventual_messages.SpanDescriptions(contexts=[_SLOTS], spans=[[1], {b"b2": 3}]),
     eventual_messages.FetchObjects(keys=[b"b1"]),
     eventual_messages.FetchedObjects(objects=[_DELTA]),
-    eventual_messages.Envelope(body=eventual_messages.Logged(), call_id=1, is_response=True),
+    eventual_messages.Envelope(body=eventual_messages.Logged(view=_VIEW), call_id=1, is_response=True),
+    objects_schema.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
     objects_messages.SetSchemas(schemas=("s1",), retired=((2, "s3"),)),
     SchemaPart(number=1, name="s2"),
     _TYPE,
@@ -523,6 +538,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         replicas={5: (6,)},
         next_shard=7,
         lost_incarnations={"s8": 9},
+        incoming={8: (9,)},
     ),
     directory.Epoch(first_replica_id=1, source=2, first_index=3, term=4, map_version=5),
     cluster_commands.FenceNodes(incarnations={1: "s2"}, revision_bump=3),

@@ -190,6 +190,8 @@ class GroupManager:
             outbox,
             admission.addresses,
             admission.known_members,
+            admission.known_voters,
+            admission.known_incarnations,
             admission.is_leaving,
             lambda: node.cluster_frontend,
         )

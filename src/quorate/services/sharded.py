@@ -7,7 +7,7 @@ sends each request to the right shard. The frontend of a shard serves no clients
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -101,6 +101,14 @@ class RouterHost(Protocol):
         """Return the nodes that hold a replica of the shard as far as this node knows, including outgoing ones."""
         ...
 
+    def voters(self, shard: ShardId) -> Sequence[NodeId]:
+        """Return the `replicas` that vote. The others are learners, or are being added to the shard."""
+        ...
+
+    def incarnations(self) -> Mapping[NodeId, str]:
+        """Return the incarnation of each member that has joined, or nothing if this node does not know them yet."""
+        ...
+
     def peers(self) -> Collection[NodeId]:
         """Return the other members of the cluster, as far as this node knows."""
         ...
@@ -191,6 +199,10 @@ class Router(Protocol):
 
     def stats(self) -> dict[str, int]:
         """Return counters for status and metrics by name."""
+        ...
+
+    def local_usage(self, shard: ShardId) -> tuple[int, int]:
+        """Return the number of objects that the `local_state` has in a shard's slots, and their size in bytes."""
         ...
 
     def export_local_state(

@@ -9,8 +9,8 @@ from tests.mutation.mutant import Change, Mutant
 
 _CALLS: Final = "quorate.services.objects.eventual.call_queues"
 _COORDINATOR: Final = "quorate.services.objects.eventual.coordinator"
-_HANDOFF: Final = "quorate.services.objects.eventual.handoff"
-_PULL: Final = "quorate.services.objects.eventual.pull"
+_HANDOFF: Final = "quorate.services.objects.eventual.repair.handoff"
+_PULL: Final = "quorate.services.objects.eventual.repair.pull"
 _QUORUMS: Final = "quorate.services.objects.eventual.quorums"
 _TABLE: Final = "quorate.services.objects.eventual.table"
 _WRITER: Final = "quorate.services.objects.eventual.writer"

@@ -65,3 +65,6 @@ class RecordingRouter(NoFrontend):
 
     def stats(self) -> dict[str, int]:
         return {"requests": 7}
+
+    def local_usage(self, shard: int) -> tuple[int, int]:
+        return 0, 0

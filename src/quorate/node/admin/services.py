@@ -32,6 +32,7 @@ from quorate.node.config.security import is_loopback
 from quorate.node.group_manager import GroupManager
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
+from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import NOT_SEEDED, GroupRecord
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
@@ -308,7 +309,7 @@ class ServiceOperations:
             [*dict.fromkeys([*serving, *(router.group_id for router in routers if router.is_open)])],
             self._group_manager.problems() | ({query.check: problem} if problem else {}),
             tuple(
-                LedShard(group.group_id, group.leadership.term, group.store.stats() | group.frontend.stats())
+                LedShard(group.group_id, group.leadership.term, self._shard_stats(group, group.shard))
                 for group in node.groups()
                 if group.shard is not None and group.is_ready_leader()
             ),
@@ -316,6 +317,17 @@ class ServiceOperations:
             bool(node.routers()),
             replicas=self._group_manager.describe_replicas(query.directory_version),
         )
+
+    def _shard_stats(self, group: ReplicatedGroup, shard: ShardId) -> dict[str, int]:
+        """Return a shard's counters. Its number of objects and its size include the eventually consistent ones."""
+        stats = group.store.stats() | group.frontend.stats()
+        for hosted in self._node.routers():
+            count, size_bytes = hosted.router.local_usage(shard)
+            if count and hosted.service_name == group.service_name:
+                stats["objects"] += count
+                stats["size_bytes"] += size_bytes
+                stats["eventual_objects"] = count
+        return stats
 
     def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:
         if (link := self._links.links.get(peer)) is not None:

@@ -211,6 +211,23 @@ class PeerAdmission:
         store = self._newest_store()
         return sorted({self.node, *store.members, *store.leaving} if store.version else {self.node, *self.addresses()})
 
+    def known_voters(self) -> list[NodeId]:
+        """Return the voters of the target membership, as far as they are known without a quorum."""
+        return self._newest_store().voters
+
+    def known_incarnations(self) -> dict[NodeId, str]:
+        """Return the incarnation of each current or leaving member that has joined, as far as it is known.
+
+        The result is empty while the membership is from a time before this data directory joined.
+        """
+        store = self._newest_store()
+        incarnations = {
+            node: member.incarnation
+            for node, member in sorted((store.leaving | store.members).items())
+            if member.incarnation and store.removal_reason(member.incarnation) is None
+        }
+        return incarnations if incarnations.get(self.node) == self._identity.incarnation else {}
+
     def other_members(self) -> list[NodeId] | None:
         """Return the other members that have joined at least once, or None if the membership is not known yet."""
         store = self._store

@@ -219,6 +219,10 @@ _EVENTUAL_GAUGES: Final = MappingProxyType(
             "eventual_divergent_slots",
             "Slots in which this node and another replica are known or presumed to differ, beyond replication delay.",
         ),
+        "eventual_catch_up_slots": (
+            "eventual_catch_up_slots",
+            "Slots for which this node does not count toward quorums yet, because their replicas have changed.",
+        ),
         "eventual_handoff_slots": (
             "eventual_handoff_slots",
             "Slots that this node no longer replicates, and keeps until their current replicas have its data.",

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -53,6 +53,8 @@ class RouterEnvironment:
     """Returns the other members, as far as they are known without the cluster group."""
     members: Callable[[], Sequence[NodeId]]
     """Returns all members in order, without the former members and other nodes that `peers` may include."""
+    voters: Callable[[], Collection[NodeId]]
+    incarnations: Callable[[], Mapping[NodeId, str]]
     is_leaving: Callable[[], bool]
     cluster_frontend: Callable[[], ClusterFrontend | None]
 
@@ -81,6 +83,7 @@ class HostedRouter:
         self._environment = environment
         self._shard_map = ShardMap({FIRST_SHARD: group_id})
         self._replicas: dict[ShardId, tuple[NodeId, ...]] = {}
+        self._incoming: dict[ShardId, tuple[NodeId, ...]] = {}
         self._next_shard = FIRST_SHARD + 1
         if topology is not None:
             self.set_topology(topology)
@@ -144,6 +147,7 @@ class HostedRouter:
     def set_topology(self, topology: Topology) -> None:
         """Route with a newer topology. The caller must then call `on_topology_change`."""
         self._shard_map, self._replicas, self._next_shard = topology.shard_map, topology.replicas, topology.next_shard
+        self._incoming = topology.incoming
 
     def on_topology_change(self) -> None:
         if self._is_running():
@@ -197,6 +201,13 @@ class HostedRouter:
         if nodes is not None:
             return nodes
         return self._environment.members() if shard in self._shard_map.groups else ()
+
+    def voters(self, shard: ShardId) -> Sequence[NodeId]:
+        voters, incoming = self._environment.voters(), self._incoming.get(shard, ())
+        return [node for node in self.replicas(shard) if node in voters and node not in incoming]
+
+    def incarnations(self) -> Mapping[NodeId, str]:
+        return self._environment.incarnations()
 
     def peers(self) -> Collection[NodeId]:
         return self._environment.peers()

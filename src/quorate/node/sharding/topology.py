@@ -26,6 +26,8 @@ class Topology(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the next new shard. A lower ID that the map lacks belongs to a dropped shard."""
     lost_incarnations: dict[str, NodeId]
     """The data directories that a shard recovery has fenced, which must be rejected right after a restart too."""
+    incoming: dict[ShardId, tuple[NodeId, ...]] = {}
+    """The replicas that are being added to each shard, and do not vote yet."""
 
     @property
     def version(self) -> tuple[int, int]:
@@ -46,13 +48,16 @@ def topology_of(store: ClusterStore) -> Topology | None:
     shard_map, directory, state = store.shard_map, store.directory, store.sharding
     if shard_map is None:
         return None
-    replicas = {
-        shard: tuple(replica_set.replica_ids)
-        for shard, group in shard_map.groups.items()
-        if (replica_set := store.replica_set(group)) is not None
-    }
+    replicas, incoming = {}, {}
+    for shard, group in shard_map.groups.items():
+        if (replica_set := store.replica_set(group)) is not None:
+            replicas[shard] = tuple(replica_set.replica_ids)
+            if added := tuple(node for node in replica_set.replica_ids if node not in replica_set.reached_nodes):
+                incoming[shard] = added
     service = directory.groups[shard_map.groups[FIRST_SHARD]].service
-    return Topology(directory.version, service, shard_map, replicas, state.next_shard, state.lost_incarnations)
+    return Topology(
+        directory.version, service, shard_map, replicas, state.next_shard, state.lost_incarnations, incoming
+    )
 
 
 def shards_by_group(store: ClusterStore) -> dict[int, ShardId]:

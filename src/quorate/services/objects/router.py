@@ -389,6 +389,9 @@ class ObjectsRouter:
     def _used_bytes(self) -> int:
         return sum([shard.quota.used_bytes() for shard in self.shards.values()]) + self.local_state.used_bytes
 
+    def local_usage(self, shard: ShardId) -> tuple[int, int]:
+        return self.eventual.shard_usage(shard)
+
     def export_local_state(
         self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[ShardId] = ()
     ) -> AsyncGenerator[bytes]:

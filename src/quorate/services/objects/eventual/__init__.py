@@ -8,8 +8,8 @@ Every replica accepts writes, and the replicas converge because the objects are 
 3. `writer` assigns dots to the changes, and `table` merges and logs the resulting delta.
 4. Once the delta is durable, `writer` pushes it to the other replicas, and the client gets its response.
 
-Deltas may be lost. `anti_entropy` notices that, and `pull` finds the differing objects with the `merkle` tree. When
-`placement` moves slots to other nodes, `handoff` keeps the data until they have pulled it.
+Deltas may be lost, and `placement` may move slots to other nodes. The package `repair` then finds the differing objects
+with the `merkle` tree, and copies them. `views` says when a new replica starts to count toward `quorums`.
 
 One rule protects the dots: no state leaves the node before it is durable. Otherwise a crash could make the node assign
 a dot again that a peer or a client already knows with another meaning.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -13,28 +14,32 @@ from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
-from quorate.services.objects.eventual.anti_entropy import AntiEntropy
+from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.eventual.call_queues import BuiltIn, CallQueues, QueuedCall
 from quorate.services.objects.eventual.messages import (
     Body,
     DescribeSpans,
+    FetchBuckets,
     FetchObjects,
     Forward,
     Forwarded,
     HandedOff,
     ListKeys,
+    ListViews,
     Logged,
     Push,
     ReadReplica,
     ReplicaState,
     Summaries,
+    WriteReplica,
 )
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.peers import PeerChannel
 from quorate.services.objects.eventual.placement import Placement, ReplicatedRange
-from quorate.services.objects.eventual.pull import describe_spans, fetch_objects
 from quorate.services.objects.eventual.quorums import Quorums, Rounds
-from quorate.services.objects.eventual.records import Update, encode_record
+from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
+from quorate.services.objects.eventual.repair.catch_up import CatchUp
+from quorate.services.objects.eventual.repair.pull import describe_spans, fetch_objects
 from quorate.services.objects.eventual.requests import (
     EventualOptions,
     EventualPage,
@@ -44,14 +49,18 @@ from quorate.services.objects.eventual.requests import (
     outcome_unknown,
 )
 from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.objects.eventual.transfer import LogFullError, Transfer
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.result import OVER_QUOTA
 from quorate.services.objects.store.commands import object_key, object_slot, parse_object_key
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
 FORWARDED_TIME_FRACTION: Final = 0.9
 """The part of the remaining time that a replica gets for a forwarded request, so that its error can arrive in time."""
+MIN_FORWARDED_FRACTION: Final = 0.2
+"""A request is not forwarded with less of its time left, because a refusal is more useful than an unknown outcome."""
 SWEPT_KEYS_PER_TICK: Final = 500
 SWEPT_BYTES_PER_KEY: Final = 500
 """Decoding this much of an object's state counts as one more key."""
@@ -79,10 +88,12 @@ class Coordinator:
         writer = self._writer = Writer(host, table, peers, monitor)
         self._tasks: Final = BackgroundTasks()
         self._queues: Final = CallQueues(host, table, placement, writer, monitor, worker, self._is_over_quota)
-        self._quorums: Final = Quorums(host, table, placement, writer, peers, monitor)
+        self._transfer: Final = Transfer(table, writer, peers)
+        self._quorums: Final = Quorums(host, table, placement, self._transfer, peers, monitor)
         self.anti_entropy: Final = AntiEntropy(
             host, table, placement, writer, peers, monitor, config.scheduler, self._tasks
         )
+        self._catch_up: Final = CatchUp(host, table, placement, writer, peers, self.anti_entropy, self._tasks)
         self._is_running = False
         self._unswept: list[bytes] = []
         self._swept_version = 0
@@ -128,6 +139,7 @@ class Coordinator:
     def _find_problem(self) -> Problem | None:
         if not self._is_running:
             return not_executed("this node is starting or stopping")
+        self._catch_up.log_views()
         return None
 
     def _submit(self, request: Forward, on_result: Callable[[EventualResult], None]) -> None:
@@ -139,7 +151,7 @@ class Coordinator:
         if (
             options.replicas is Replicas.ONE
             and self._placement.range_of(slot).is_local
-            and self.anti_entropy.initial_source(slot) is None
+            and not self._quorums.is_new_replica(slot)
             and (not options.required or self._quorums.satisfies_session(object_key(request.target), options))
         ):
             on_local_result = partial(self._on_local_result, request, self.table.version, deadline_s, on_result)
@@ -156,8 +168,8 @@ class Coordinator:
         on_result: Callable[[EventualResult], None],
         result: EventualResult | None,
     ) -> None:
-        if result is None:
-            self._tasks.spawn(self._route(request, deadline_s, on_result))
+        if result is None or _may_run_elsewhere(result):
+            self._tasks.spawn(self._route(request, deadline_s, on_result, result))
         elif self._host.is_leaving():
             self._tasks.spawn(self._respond_once_replicated(request, result, version, deadline_s, on_result))
         else:
@@ -171,74 +183,85 @@ class Coordinator:
         deadline_s: float,
         on_result: Callable[[EventualResult], None],
     ) -> None:
-        slots = self._placement.range_of(key_slot(request.target.key))
-        on_result(await self._replicate(request, result, slots, version, deadline_s))
+        on_result(await self._replicate(request, result, version, deadline_s))
 
-    async def _route(self, request: Forward, deadline_s: float, on_result: Callable[[EventualResult], None]) -> None:
-        """Run a request on this node if it is a replica, and otherwise on another one."""
-        slot = key_slot(request.target.key)
+    async def _route(
+        self,
+        request: Forward,
+        deadline_s: float,
+        on_result: Callable[[EventualResult], None],
+        refusal: EventualResult | None = None,
+    ) -> None:
+        """Run a request on the first replica that executes it, starting with this node unless that gave a `refusal`."""
+        slot, rounds = key_slot(request.target.key), Rounds(deadline_s)
         slots = self._placement.range_of(slot)
-        async for timeout_s in Rounds(deadline_s):
+        async for timeout_s in rounds:
+            result = refusal
+            if result is None and self._placement.range_of(slot).is_local:
+                result = await self._coordinate(request, deadline_s)
             slots = self._placement.range_of(slot)
-            if slots.is_local:
-                result = await self._coordinate(request, slots, deadline_s)
-            else:
-                result = await self._forward(request, slots, timeout_s, deadline_s)
+            if result is None or _may_run_elsewhere(result):
+                other = await self._forward(request, slots, rounds, timeout_s, deadline_s)
+                if result is None or (other is not None and not _may_run_elsewhere(other)):
+                    result = other
             if result is not None:
                 on_result(result)
                 return
         reason = f"this node has no replica of shard {slots.shard} and cannot reach one; retry, or use another node"
         on_result(EventualResult(problem=not_executed(reason)))
 
-    async def _coordinate(self, request: Forward, slots: ReplicatedRange, deadline_s: float) -> EventualResult | None:
+    async def _coordinate(self, request: Forward, deadline_s: float) -> EventualResult | None:
         """Run a request on the local replica. Return None if it was not executed because the slot has moved."""
         key, options, version = object_key(request.target), request.options, self.table.version
-        if (source := self.anti_entropy.initial_source(object_slot(key))) is not None:
-            await self._quorums.consult(source, key, deadline_s)
-        if (problem := await self._quorums.gather(key, slots, options, deadline_s)) is not None:
+        if options.replicas is Replicas.ONE and self._quorums.is_new_replica(object_slot(key)):
+            await self._quorums.consult(key, deadline_s)
+        if (problem := await self._quorums.gather(key, options, deadline_s)) is not None:
             return EventualResult(problem=problem)
+        if not self._placement.range_of(object_slot(key)).is_local:
+            return None
         done: asyncio.Queue[EventualResult | None] = asyncio.Queue()
         operation = BuiltIn.DELETE if request.call is None else request.call
         self._queues.submit(request.target, QueuedCall(operation, deadline_s, version, done.put_nowait))
         result = await done.get()
-        return None if result is None else await self._replicate(request, result, slots, version, deadline_s)
+        return None if result is None else await self._replicate(request, result, version, deadline_s)
 
     async def _replicate(
-        self, request: Forward, result: EventualResult, slots: ReplicatedRange, version: int, deadline_s: float
+        self, request: Forward, result: EventualResult, version: int, deadline_s: float
     ) -> EventualResult:
         """Wait until enough replicas have logged a write that ran here when the table had at least this `version`."""
         key, level = object_key(request.target), request.options.replicas
         if level is Replicas.ONE and self._host.is_leaving():
             level = Replicas.QUORUM  # The other members may cut this node off before its push arrives.
-        if result.problem or _is_read(request) or level.count(slots.replica_count) == 1:
+        if result.problem or _is_read(request) or level is Replicas.ONE:
             return result
-        if self.table.was_dropped(object_slot(key), object_slot(key) + 1, version):
-            return result  # Every current replica has pulled the write.
-        push = Push([encode_record(Update((self.table.full_state(key),)))])
-        problem = await self._quorums.replicate(push, slots, level, deadline_s)
+        problem = await self._quorums.replicate(key, level, version, deadline_s)
         return result if problem is None else EventualResult(problem=problem, observed=result.observed)
 
     async def _forward(
-        self, request: Forward, slots: ReplicatedRange, read_timeout_s: float, deadline_s: float
+        self, request: Forward, slots: ReplicatedRange, rounds: Rounds, read_timeout_s: float, deadline_s: float
     ) -> EventualResult | None:
-        """Let another node run a request. Return None if it was certainly not executed."""
+        """Try the other replicas until one may have executed a request. Return None if none has even refused it."""
         # Prefer the same replica for a slot, so that a client usually sees its own writes even without a token.
-        first = key_slot(request.target.key) % max(len(slots.peers), 1)
-        for node in slots.peers[first:] + slots.peers[:first]:
+        first, refusal = key_slot(request.target.key) % max(len(slots.peers), 1), None
+        for node in sorted(slots.peers[first:] + slots.peers[:first], key=slots.view.learners.__contains__):
             timeout_s = deadline_s - asyncio.get_running_loop().time()
-            if not self._host.is_connected(node) or timeout_s <= 0:
+            if not self._host.is_connected(node) or timeout_s < MIN_FORWARDED_FRACTION * request.options.timeout_s:
                 continue
             if _is_read(request) and request.options == EventualOptions(timeout_s=request.options.timeout_s):
                 timeout_s = min(timeout_s, read_timeout_s)  # Any replica can respond at once, so try the next soon.
             options = replace(request.options, timeout_s=timeout_s * FORWARDED_TIME_FRACTION)
             response = await self.peers.ask(node, replace(request, options=options), timeout_s)
-            if isinstance(response, Forwarded):
-                if response.result is not None:
-                    return response.result
-            elif not _is_read(request):
-                reason = f"node {node}, which holds a replica of shard {slots.shard}, did not respond"
-                return EventualResult(problem=outcome_unknown(reason))
-        return None
+            if not isinstance(response, Forwarded):
+                if not _is_read(request):
+                    reason = f"node {node}, which holds a replica of shard {slots.shard}, did not respond"
+                    return EventualResult(problem=outcome_unknown(reason))
+            elif response.result is None:
+                rounds.repeat()
+            elif _may_run_elsewhere(response.result):
+                refusal = refusal or response.result
+            else:
+                return response.result
+        return refusal
 
     # --- messages from other nodes -----------------------------------------------------------
 
@@ -246,15 +269,20 @@ class Coordinator:
         if not self._is_running:
             return
         if isinstance(body, Push):
-            if self._writer.receive(body):
-                self.peers.respond(sender, call_id, Logged())
+            self._writer.receive(body)
+        elif isinstance(body, WriteReplica):
+            self._tasks.spawn(self._serve_write(sender, call_id, body))
+        elif isinstance(body, FetchBuckets):
+            self.peers.respond(sender, call_id, self._transfer.differing_buckets(body))
+        elif isinstance(body, ListViews):
+            self.peers.respond(sender, call_id, self._catch_up.list_views(body))
         elif isinstance(body, Summaries):
             self.anti_entropy.on_summaries(sender, body)
         elif isinstance(body, HandedOff):
             self.anti_entropy.handoffs.on_confirmed(sender, body.handoff_id)
         elif isinstance(body, ReadReplica):
-            is_replica = self._placement.range_of(object_slot(body.key)).is_local
-            state = ReplicaState(self.table.full_state(body.key), is_replica, tuple(self._host.peers()))
+            view = self._quorums.counted_view(object_slot(body.key))
+            state = ReplicaState(self._transfer.digest(body.key), view, tuple(self._host.peers()))
             self.peers.respond(sender, call_id, state)
         elif isinstance(body, Forward):
             self._tasks.spawn(self._serve_forwarded(sender, call_id, body))
@@ -265,11 +293,17 @@ class Coordinator:
         elif isinstance(body, FetchObjects):
             self.peers.respond(sender, call_id, fetch_objects(self.table, body))
 
+    async def _serve_write(self, sender: NodeId, call_id: int, request: WriteReplica) -> None:
+        with suppress(LogFullError):
+            if await self._transfer.merge(sender, request.digest, request.timeout_s):
+                self.peers.respond(sender, call_id, Logged(self._quorums.counted_view(object_slot(request.digest.key))))
+
     async def _serve_forwarded(self, sender: NodeId, call_id: int, request: Forward) -> None:
         slots, result = self._placement.range_of(key_slot(request.target.key)), None
-        if slots.is_local and self._find_problem() is None:
+        can_run = request.call is None or (self._worker.catalogue is not None and not self._worker.is_failing())
+        if slots.is_local and can_run and self._find_problem() is None:
             deadline_s = asyncio.get_running_loop().time() + request.options.timeout_s
-            result = await self._coordinate(request, slots, deadline_s)
+            result = await self._coordinate(request, deadline_s)
         self.peers.respond(sender, call_id, Forwarded(result))
 
     # --- background work ---------------------------------------------------------------------
@@ -281,10 +315,19 @@ class Coordinator:
                 self._monitor.on_placement_change()
                 self._swept_version = 0
             self.peers.on_connections_changed()
+            self._catch_up.on_topology_change(has_moved)
+            if self._is_in_use():
+                self._catch_up.log_views()
             self.anti_entropy.on_topology_change(has_moved)
 
+    def _is_in_use(self) -> bool:
+        """Return whether the node has eventually consistent classes or data."""
+        catalogue = self._worker.catalogue
+        return self.table.version > 0 or (catalogue is not None and bool(catalogue.eventual))
+
     def tick(self, now_ms: int) -> None:
-        if self._is_running and self.table.version:
+        if self._is_running and self._is_in_use():
+            self._catch_up.log_views()
             self.anti_entropy.tick(now_ms)
             self._sweep(now_ms)
 
@@ -320,13 +363,23 @@ class Coordinator:
 
     def stats(self) -> dict[str, int]:
         """Return the statistics by name, or none if the node has neither such classes nor such data."""
-        catalogue = self._worker.catalogue
-        if not self.table.version and (catalogue is None or not catalogue.eventual):
+        if not self._is_in_use():
             return {}
         return self._monitor.stats() | {
             "eventual_handoff_slots": self.anti_entropy.handoffs.slot_count(),
+            "eventual_catch_up_slots": self._catch_up.slot_count(),
             "eventual_sync_bytes": self.peers.anti_entropy_bytes,
         }
+
+    def shard_usage(self, shard: ShardId) -> tuple[int, int]:
+        """Return the number and the size of this node's objects in a shard's slots."""
+        parts = [self.table.usage(slots.start, slots.end) for slots in self._placement.ranges if slots.shard == shard]
+        return sum([count for count, _ in parts]), sum([size_bytes for _, size_bytes in parts])
+
+
+def _may_run_elsewhere(result: EventualResult) -> bool:
+    """Return whether a replica has not executed a request, for a reason that another replica may not have."""
+    return result.problem is not None and result.problem.code == "unavailable" and result.problem.name != OVER_QUOTA
 
 
 def _is_read(request: Forward) -> bool:

@@ -7,10 +7,12 @@ from typing import TypeAlias
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
+from quorate.crdt.context import CausalContext
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.eventual.records import ObjectDelta
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
+from quorate.services.objects.eventual.views import View, ViewHistory
 
 
 class Push(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -19,8 +21,27 @@ class Push(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     records: list[bytes]
 
 
+class Digest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Describes a replica's state of one object, so that another replica can tell whether it lacks anything."""
+
+    key: bytes
+    context: CausalContext
+    state: bytes | int
+    """The encoded entries if they are small, and otherwise their hash."""
+
+
+class WriteReplica(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
+    """Asks a replica to merge the sender's state of one object, for a quorum write or a read repair."""
+
+    digest: Digest
+    timeout_s: float
+
+
 class Logged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Confirms that a `Push` is durable."""
+    """Confirms that the state that a `WriteReplica` described is durable."""
+
+    view: View | None
+    """The view in which the sender counts as a replica. See `Quorums.counted_view`."""
 
 
 class ReadReplica(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
@@ -32,11 +53,26 @@ class ReadReplica(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3)
 class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """The response to `ReadReplica`."""
 
-    state: ObjectDelta
-    is_replica: bool
-    """Whether the sender holds the object's slot according to its own slot map."""
+    digest: Digest
+    view: View | None
+    """The view in which the sender counts as a replica."""
     peers: tuple[NodeId, ...]
     """The other members that the sender knows."""
+
+
+class FetchBuckets(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
+    """Requests the parts of an object's state that differ from the sender's. See `transfer`."""
+
+    key: bytes
+    hashes: list[int]
+
+
+class FetchedBuckets(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
+    """The response to `FetchBuckets`."""
+
+    buckets: dict[int, bytes]
+    """The encoded entries of each differing bucket, by its index."""
+    context: CausalContext
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
@@ -52,7 +88,7 @@ class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
     """The response to `Forward`."""
 
     result: EventualResult | None
-    """None if the node has no replica, and has not executed the request."""
+    """None if the node has not executed the request, because it has no replica or cannot run methods."""
 
 
 class ListKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
@@ -68,8 +104,8 @@ class KeyList(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
 
     keys: list[str]
     contexts: list[SlotContext]
-    held: list[tuple[int, int]]
-    """The slot ranges of which the sender is a replica."""
+    held: list[tuple[int, int, View | None]]
+    """The slot ranges of which the sender is a replica, each with the view in which it counts as one."""
     peers: tuple[NodeId, ...]
     """The other members that the sender knows."""
 
@@ -127,8 +163,25 @@ class FetchedObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     objects: list[ObjectDelta]
 
 
+class ListViews(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
+    """Requests the view histories of slot ranges."""
+
+    ranges: list[tuple[int, int]]
+
+
+class ViewList(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
+    """The response to `ListViews`."""
+
+    histories: list[ViewHistory]
+
+
 Body: TypeAlias = (
     Push
+    | WriteReplica
+    | FetchBuckets
+    | FetchedBuckets
+    | ListViews
+    | ViewList
     | Logged
     | ReadReplica
     | ReplicaState

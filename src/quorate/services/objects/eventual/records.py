@@ -6,8 +6,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.crdt.context import CausalContext
+from quorate.crdt.context import CausalContext, Dot
 from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.services.objects.eventual.views import ViewHistory
 
 
 class ObjectDelta(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,7 +55,23 @@ class LoadRows(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     early_removals: dict[bytes, CausalContext] = {}
 
 
-Record: TypeAlias = Update | DropSlots | SetIdentity | LoadRows
+class SetViews(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """Replaces the view histories of some slot ranges."""
+
+    histories: list[ViewHistory]
+
+
+class Patch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """Merges the full state of a large object, which is given as its difference from the stored state."""
+
+    key: bytes
+    changed: bytes
+    """The encoded entries that are new or different."""
+    removed: list[Dot]
+    context: CausalContext
+
+
+Record: TypeAlias = Update | DropSlots | SetIdentity | LoadRows | SetViews | Patch
 
 encode_record: Final = msgspec.msgpack.Encoder().encode
 decode_record: Final = msgspec.msgpack.Decoder(Record).decode

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Collection
 
 import msgspec
 
+from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.services.objects.eventual.views import View
 
 
 class Replicas(enum.Enum):
@@ -22,6 +25,14 @@ class Replicas(enum.Enum):
         if self is Replicas.ONE:
             return 1
         return replica_count if self is Replicas.ALL else replica_count // 2 + 1
+
+    def needed(self, view: View) -> int:
+        """Return the number of a view's replicas that must respond."""
+        return self.count(max(1, len(view.voters) + len(view.learners) * (self is Replicas.ALL)))
+
+    def counted(self, view: View, nodes: Collection[NodeId]) -> int:
+        """Return how many of the nodes count toward `needed`. A learner is not part of any quorum."""
+        return sum([node in (view.voters if self is Replicas.QUORUM else view) for node in nodes])
 
 
 class EventualOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):

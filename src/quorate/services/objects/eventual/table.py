@@ -30,12 +30,15 @@ from quorate.services.objects.eventual.records import (
     DropSlots,
     LoadRows,
     ObjectDelta,
+    Patch,
     Record,
     SetIdentity,
+    SetViews,
     Update,
     decode_record,
     encode_record,
 )
+from quorate.services.objects.eventual.views import ViewHistories
 from quorate.services.objects.store.commands import object_slot
 
 SNAPSHOT_SLICE_BYTES: Final = 256 << 10
@@ -50,6 +53,7 @@ class ObjectTable:
     def __init__(self) -> None:
         self.tree: Final = MerkleTree()
         self.contexts: Final = SlotContexts()
+        self.views: Final = ViewHistories()
         self.extra_contexts: Final[dict[bytes, CausalContext]] = {}
         self.early_removals: Final[dict[bytes, CausalContext]] = {}
         """The part of each extra context that deltas have removed."""
@@ -70,6 +74,8 @@ class ObjectTable:
         self._only_reset_keys: Final[set[bytes]] = set()
         """The objects whose entries are all reset tallies. They are not in `keys`."""
         self._drop_versions: dict[int, int] = {}
+        self._slot_counts: Final[dict[int, int]] = {}
+        self._slot_bytes: Final[dict[int, int]] = {}
 
     # --- reading -----------------------------------------------------------------------------
 
@@ -77,6 +83,11 @@ class ObjectTable:
         """Return an object's encoded entries."""
         row = self.tree.get(key, position_of(key))
         return NO_ENTRIES if row is None else row[0]
+
+    def hash_of(self, key: bytes) -> int:
+        """Return the hash of an object's state, or 0 if it has no row."""
+        row = self.tree.get(key, position_of(key))
+        return 0 if row is None else row[2]
 
     def exists(self, key: bytes) -> bool:
         """Return whether an object has an entry that contributes to its value."""
@@ -110,6 +121,19 @@ class ObjectTable:
         context = self.context_of(delta.key)
         return encode_entries(join(decode_entries(state), context, decode_entries(delta.state), delta.context))
 
+    def patched_state(self, patch: Patch) -> ObjectDelta:
+        """Return the full state that a patch describes."""
+        entries = decode_entries(self.get(patch.key))
+        for dot in patch.removed:
+            entries.pop(dot, None)
+        entries.update(decode_entries(patch.changed))
+        return ObjectDelta(patch.key, encode_entries(entries), patch.context)
+
+    def usage(self, start: int, end: int) -> tuple[int, int]:
+        """Return the number of objects in a slot range, and the bytes of their keys and states."""
+        slots = [slot for slot in range(start, end) if slot in self._slot_counts]
+        return sum([self._slot_counts[slot] for slot in slots]), sum([self._slot_bytes[slot] for slot in slots])
+
     def was_dropped(self, start: int, end: int, since_version: int) -> bool:
         """Return whether any of these slots was dropped after the table had this `version`."""
         drops = self._drop_versions
@@ -125,6 +149,11 @@ class ObjectTable:
             self.replica_id, self.last_dot, self.sealed = record.replica_id, record.last_dot, record.sealed
         elif isinstance(record, DropSlots):
             self._drop(record.start, record.end)
+        elif isinstance(record, SetViews):
+            for history in record.histories:
+                self.views.set(history)
+        elif isinstance(record, Patch):
+            self._update(Update((self.patched_state(record),)))
         else:
             self.extra_contexts.update(record.extra_contexts)
             self.early_removals.update(record.early_removals)
@@ -188,6 +217,12 @@ class ObjectTable:
         if new is not None and key in self.reset_keys and all(map(_is_reset, decode_entries(new).values())):
             self._only_reset_keys.add(key)
             exists = False
+        slot = slot_at(position)
+        old_bytes = len(key) + len(old) if existed and old is not None else 0
+        new_bytes = len(key) + len(new) if exists and new is not None else 0
+        self._slot_bytes[slot] = self._slot_bytes.get(slot, 0) + new_bytes - old_bytes
+        if exists != existed:
+            self._slot_counts[slot] = self._slot_counts.get(slot, 0) + (1 if exists else -1)
         if exists and not existed:
             self.keys.add(key)
         elif existed and not exists:
@@ -223,6 +258,8 @@ class ObjectTable:
         header: list[Record] = [Update((), tuple([slots for slots in self.contexts.ranges() if slots.context.bounds]))]
         if self.replica_id:
             header.append(SetIdentity(self.replica_id, self.last_dot, self.sealed))
+        if histories := [history for history in self.views.ranges() if history.views]:
+            header.append(SetViews(histories))
         return _encode_snapshot(
             header, self.rows(), self.extra_contexts.copy(), self.reset_keys.copy(), self.early_removals.copy()
         )

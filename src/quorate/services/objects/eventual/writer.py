@@ -27,6 +27,7 @@ from quorate.services.objects.eventual.peers import PeerChannel
 from quorate.services.objects.eventual.placement import ReplicatedRange
 from quorate.services.objects.eventual.records import (
     ObjectDelta,
+    Patch,
     Record,
     SetIdentity,
     Update,
@@ -38,6 +39,8 @@ from quorate.services.objects.store.commands import object_slot
 from quorate.services.sharded import RouterHost
 
 MAX_PUSH_BYTES: Final = 256 << 10
+SMALL_STATE_BYTES: Final = 256
+"""A state of up to this size is sent and logged whole, because describing a difference would save little."""
 
 
 class Writer:
@@ -68,26 +71,36 @@ class Writer:
 
     def merge(self, objects: list[ObjectDelta]) -> bool:
         """Merge full states from a peer. Return False if there is something new and the log has no room for it."""
-        new = tuple([delta for delta in objects if not self._table.includes(delta)])
-        if new:
-            if self._host.local_log.is_full():
-                return False
-            self.log(Update(new))
+        new = [delta for delta in objects if not self._table.includes(delta)]
+        if new and self._host.local_log.is_full():
+            return False
+        small: list[ObjectDelta] = []
+        for delta in new:
+            if len(self._table.get(delta.key)) > SMALL_STATE_BYTES:
+                self.log(self._patch(delta))
+            else:
+                small.append(delta)
+        if small:
+            self.log(Update(tuple(small)))
         return True
 
-    def receive(self, push: Push) -> bool:
-        """Merge and log a peer's deltas. Return False if the log has no room for them."""
+    def _patch(self, delta: ObjectDelta) -> Patch:
+        """Return the record that has the same effect as merging a full state, but holds only the difference."""
+        old, new = decode_entries(self._table.get(delta.key)), decode_entries(self._table.joined_state(delta))
+        changed = {dot: entry for dot, entry in new.items() if old.get(dot) != entry}
+        return Patch(delta.key, encode_entries(changed), [dot for dot in old if dot not in new], delta.context)
+
+    def receive(self, push: Push) -> None:
+        """Merge and log a peer's deltas, unless the log has no room for them. Anti-entropy then repairs the loss."""
         log = self._host.local_log
         if log.is_full():
-            return False
+            return
         for data in push.records:
             update = decode_record(data)
             if not isinstance(update, Update):
                 raise ValueError(f"a peer pushed a {type(update).__name__} instead of an Update")
-            if update.contexts or not all(map(self._table.includes, update.objects)):
-                self._table.apply(update)
-                log.append(data)
-        return True
+            self._table.apply(update)
+            log.append(data)
 
     # --- local changes -----------------------------------------------------------------------
 

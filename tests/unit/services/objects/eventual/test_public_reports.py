@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from quorate import crdt
-from quorate.services.objects.eventual import pull
-from quorate.services.objects.eventual.anti_entropy import AntiEntropy
+from quorate.services.objects.eventual.repair import pull
+from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
 from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from tests.support.eventual_cluster import EventualCluster

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
+from operator import itemgetter
 from typing import Final, TypeAlias
 
 from quorate.lab.simulation.workloads.eventual.fixtures import MARK_COUNT, Receipt, union
@@ -30,6 +31,8 @@ Finding: TypeAlias = tuple[str, str]
 
 ALL_PLACES: Final = "*"
 """The place that a deletion clears."""
+PLACEMENT_DELAY_S: Final = 0.11
+"""The observer samples each node's view of the replicas at least this often."""
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +58,17 @@ class Execution:
     at_s: float
     directory: DataDirectory
     replica_count: int
+    """The number of replicas that vote."""
     receipt: Receipt
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaSet:
+    """The replicas of some slots, as one node sees them."""
+
+    slots: range
+    nodes: tuple[int, ...]
+    voters: tuple[int, ...]
 
 
 class Outcome(enum.Enum):
@@ -139,6 +152,8 @@ class EventualHistory:
         """By incarnation."""
         self.disturbances_s: Final[list[float]] = []
         """The times at which a replica set changed, nodes disagreed about one, or a replica started empty."""
+        self.placements: Final[list[tuple[float, list[ReplicaSet]]]] = []
+        """Each view of the replicas that differed from the previous one on any node, with the time when it was seen."""
         self.listings: Final[list[tuple[RequestRecord, list[str]]]] = []
         self.lost_sessions: Final[list[tuple[RequestRecord, set[str]]]] = []
         """The requests that failed with `session_lost`, and the replica IDs in their tokens."""
@@ -206,10 +221,40 @@ class EventualHistory:
         if is_same_replica and not first.directory.has_handed_off(key_slot(earlier.key), first.at_s, later.ended_s):
             return "local durability"
         count = first.replica_count
-        if earlier.replicas.count(count) + later.replicas.count(count) > count and self._is_stable(earlier, later):
-            self._coverage["overlapping quorums"] += 1
-            return "quorum"
+        if Replicas.ONE not in (earlier.replicas, later.replicas) or later.replicas is Replicas.ALL:
+            is_stable = self._is_stable(earlier, later)
+            if is_stable or self._survives_changes(earlier, later):
+                self._coverage["overlapping quorums" if is_stable else "quorums across changes"] += 1
+                return "quorum"
+        elif earlier.replicas is Replicas.ALL and count > 1 and self._is_stable(earlier, later):
+            return "quorum"  # A replica that was added since may not have the write yet.
         return ""
+
+    def replica_sets(self, key: str, start_s: float, end_s: float) -> list[ReplicaSet]:
+        """Return the replica sets that any node may have assumed for a board between two times."""
+        placements, slot = self.placements, key_slot(key)
+        first = max(bisect_left(placements, start_s - PLACEMENT_DELAY_S, key=itemgetter(0)) - 1, 0)
+        stop = bisect_left(placements, end_s + PLACEMENT_DELAY_S, key=itemgetter(0))
+        return [each for _, placement in placements[first:stop] for each in placement if slot in each.slots]
+
+    def min_copies(self, request: RequestRecord, end_s: float) -> int:
+        """Return the fewest replicas that may have held a write at any time from its acknowledgment to `end_s`."""
+        counts = [len(each.voters) for each in self.replica_sets(request.key, request.started_s, end_s)]
+        return request.replicas.count(min(filter(None, counts), default=1))
+
+    def _survives_changes(self, earlier: RequestRecord, later: RequestRecord) -> bool:
+        """Return whether a `quorum` or `all` request must see a write, although the replicas have changed since."""
+        first = earlier.executions[-1]
+        if earlier.replicas is not Replicas.ONE:
+            lost_count = sum(each.is_lost and each.last_seen_s >= first.at_s for each in self.directories.values())
+            sets = self.replica_sets(earlier.key, earlier.started_s, later.ended_s)
+            return lost_count < min(len(each.voters) for each in sets if each.voters) // 2 + 1
+        if self._may_be_lost(first.directory, earlier.key, earlier.started_s, 1):
+            return False
+        # A former replica's write is certainly visible only once it has been handed off.
+        return first.directory.has_handed_off(key_slot(earlier.key), first.at_s, later.started_s) or all(
+            first.directory.node in each.nodes for each in self.replica_sets(earlier.key, first.at_s, later.ended_s)
+        )
 
     def _is_stable(self, earlier: RequestRecord, later: RequestRecord) -> bool:
         times_s = self.disturbances_s

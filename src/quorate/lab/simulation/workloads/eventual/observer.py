@@ -42,6 +42,7 @@ from quorate.lab.simulation.workloads.eventual.history import (
     EventualHistory,
     Execution,
     Outcome,
+    ReplicaSet,
 )
 from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS
 from quorate.lab.simulation.workloads.objects.frontend import LIST
@@ -55,7 +56,7 @@ from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.messages import Envelope, FetchedObjects
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
-from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, SetIdentity, Update, decode_record
+from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, Patch, SetIdentity, Update, decode_record
 from quorate.services.objects.eventual.requests import EventualResult, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.router import ObjectsRouter
@@ -81,7 +82,8 @@ def _load_code() -> UserCode:
 
 def _contents(table: ObjectTable) -> object:
     identity = (table.replica_id, table.last_dot, table.sealed) if table.replica_id else None
-    return dict(table.rows()), table.contexts.ranges(), table.extra_contexts, table.reset_keys, identity
+    contexts = table.contexts.ranges(), table.extra_contexts
+    return dict(table.rows()), contexts, table.reset_keys, table.views.ranges(), identity
 
 
 class ClusterObserver:
@@ -96,6 +98,8 @@ class ClusterObserver:
         """The row key and the last dot of each write, by its board and the marks that it added."""
         self.abandoned_ids: Final[set[str]] = set()
         """The replica IDs that were given up after a torn write. They are never sealed, so their tallies stay."""
+        self.last_wipe_s = 0.0
+        """The last time at which a node started with an empty directory."""
         self._placement: object = None
         self._dots: dict[Dot, tuple[bytes, object]] = {}
         """The object and the entry for which each dot stands. For a tally, which changes, only its path is kept."""
@@ -129,11 +133,12 @@ class ClusterObserver:
     def fail(self, check: str, text: str, node: NodeId) -> None:
         self.world.simulation.stop(Violation(check, text, f"node-{node}"))
 
-    def note_placement(self, placement: object, now_s: float) -> None:
+    def note_placement(self, placement: list[ReplicaSet], now_s: float) -> None:
         """Record a disturbance if a node's view of the replicas differs from the last one that any node had."""
         if placement != self._placement:
             self._placement = placement
             self.history.disturbances_s.append(now_s)
+            self.history.placements.append((now_s, placement))
 
     def check_dots(self, node: NodeId, key: bytes, state: bytes, *, is_durable: bool) -> None:
         """Check entries that are durable on a node, or that it has received. A crash may reuse the dots of others."""
@@ -167,15 +172,13 @@ class ClusterObserver:
         if _contents(copy) != _contents(replica.table):
             self.fail("snapshot", f"a snapshot of node {replica.node_id} does not recreate its table", replica.node_id)
 
-    def check_copies(
-        self, request: EventualRequest, written: int, replica_count: int, started_s: float, node: NodeId
-    ) -> None:
-        """Check that enough nodes have an acknowledged write, unless its replicas have changed in the meantime."""
+    def check_copies(self, request: EventualRequest, written: int, started_s: float, node: NodeId) -> None:
+        """Check that enough nodes have an acknowledged write, unless one has lost its directory in the meantime."""
         write = self.last_writes.get((request.key, written))
-        if write is None or max(self.history.disturbances_s) >= started_s:
+        if write is None or self.last_wipe_s >= started_s:
             return
         count = sum(write[1] in replica.table.context_of(write[0]) for replica in self.replicas.values())
-        if count < request.options.replicas.count(replica_count):
+        if count < self.history.min_copies(self.history.requests[request.id], self.world.simulation.now_s):
             self.fail("quorum", f"{self.history.requests[request.id]} succeeded on only {count} replicas", node)
 
     def check_handoff(self, former: ObservedReplica, slots: range, contexts: list[SlotContext]) -> None:
@@ -209,6 +212,8 @@ class ClusterObserver:
         states = {member.node_id: dict(member.table.rows()) for member in members}
         for member in members:
             node, table = member.node_id, member.table
+            if any(history.later for history in table.views.ranges()):
+                yield f"node {node} has not caught up with the current replica sets"
             for slots in member.shard_map().ranges:
                 contexts, owners = table.contexts.ranges(slots.start, slots.end), member.replicas(slots.shard)
                 if node not in owners and not table.contexts.is_empty(slots.start, slots.end):
@@ -291,6 +296,7 @@ class ObservedReplica:
         incarnation = self._observer.world.cluster.nodes[self.node_id].local_identity().incarnation
         if incarnation not in history.directories:
             history.disturbances_s.append(self.machine.true_s())
+            self._observer.last_wipe_s = self.machine.true_s()
         self.directory = history.directories.setdefault(incarnation, self.directory)
         self._observer.replicas[self.node_id] = self
         self._contexts, self._last_dot = self.table.contexts.ranges(), self.table.last_dot
@@ -301,13 +307,23 @@ class ObservedReplica:
         self.sample()
 
     def replicas_of(self, slot: int) -> list[NodeId]:
-        return [*self._host.replicas(self._host.shard_map().owner(slot))]
+        """Return the replicas of a slot, without the members that have never started."""
+        joined, nodes = self._host.incarnations(), self._host.replicas(self._host.shard_map().owner(slot))
+        return [node for node in nodes if node in joined or not joined]
 
     def sample(self) -> None:
         """Note the node's view of the replica sets, and whether its disk is healthy."""
         now_s = self.directory.last_seen_s = self.machine.true_s()
         host, disk = self._host, self._observer.world.cluster.disks[self.node_id]
-        placement = [(slots, sorted(host.replicas(slots.shard))) for slots in host.shard_map().ranges]
+        joined = host.incarnations()
+        placement = [
+            ReplicaSet(
+                range(slots.start, slots.end),
+                tuple(sorted(node for node in host.replicas(slots.shard) if node in joined)),
+                tuple(sorted(node for node in host.voters(slots.shard) if node in joined)),
+            )
+            for slots in host.shard_map().ranges
+        ]
         self._observer.note_placement(placement, now_s)
         is_disk_slow = disk.sync_s != SYNC_LATENCY_S or disk.hung_until_s > 0
         is_disk_faulty = is_disk_slow or disk.capacity_bytes is not None or disk.failing_syncs
@@ -337,7 +353,7 @@ class ObservedReplica:
             text = f"node {self.node_id} acknowledged request {request.id} before syncing it"
             self._observer.fail("durability", text, self.node_id)
         if written and request.options.replicas is not Replicas.ONE:
-            self._observer.check_copies(request, written, len(replicas), started_s, self.node_id)
+            self._observer.check_copies(request, written, started_s, self.node_id)
         if self.node_id not in replicas:
             self._coverage["requests forwarded"] += problem is None
         elif problem is None or problem.code == "object_error":
@@ -349,7 +365,8 @@ class ObservedReplica:
 
     def _execution(self, key: str, receipt: Receipt) -> Execution:
         self.sample()
-        return Execution(self.machine.true_s(), self.directory, len(self.replicas_of(key_slot(key))), receipt)
+        voters = self._host.voters(self._host.shard_map().owner(key_slot(key)))
+        return Execution(self.machine.true_s(), self.directory, max(len(voters), 1), receipt)
 
     def _on_execution(self, event: tuple[int, Receipt]) -> None:
         request = self._observer.history.requests[event[0]]
@@ -400,6 +417,9 @@ class ObservedReplica:
         self.directory.last_seen_s = now_s
         if isinstance(decoded, Update):
             self._on_update(decoded)
+        elif isinstance(decoded, Patch):
+            self._on_update(Update((ObjectDelta(decoded.key, decoded.changed, decoded.context),)))
+            self._coverage["patches logged"] += 1
         elif isinstance(decoded, SetIdentity) and not decoded.replica_id:
             self._observer.abandoned_ids.update(self.directory.replica_ids)
             self._coverage["replica IDs abandoned"] += 1

@@ -64,5 +64,8 @@ EVENTUAL: Final = SimulatedService(
         *("concurrent register writes", "requests on isolated replicas", "anti-entropy repairs", "read repairs"),
         *("extra contexts", "calls run again", "local log full", "transactions completed"),
     ),
-    sharded_coverage=("slot moves", "shards dropped", "handoffs", "replica IDs renewed", "requests forwarded"),
+    sharded_coverage=(
+        *("slot moves", "shards dropped", "handoffs", "replica IDs renewed", "requests forwarded"),
+        "quorums across changes",
+    ),
 )

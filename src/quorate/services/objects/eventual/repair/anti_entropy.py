@@ -21,13 +21,13 @@ from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.slot_contexts import SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.services.objects.eventual.handoff import Handoffs, has_data, summarize
 from quorate.services.objects.eventual.messages import HandedOff, RangeSummary, Summaries
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.peers import PeerChannel
 from quorate.services.objects.eventual.placement import Placement
-from quorate.services.objects.eventual.pull import Pull, PullError
 from quorate.services.objects.eventual.records import ObjectDelta, Update
+from quorate.services.objects.eventual.repair.handoff import Handoffs, has_data, summarize
+from quorate.services.objects.eventual.repair.pull import Pull, PullError
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.background import BackgroundTasks
@@ -74,8 +74,7 @@ class AntiEntropy:
         self._queued: dict[tuple[NodeId, int, int], RangeSummary] = {}
         self._compared_ms: dict[tuple[NodeId, int, int], int] = {}
         """For each peer and range, when the hashes were last equal or a pull last started."""
-        self._pulls: dict[Pull, bool] = {}
-        """The running pulls, and whether each brings the first data of its range."""
+        self._pulls: dict[Pull, None] = {}
 
     def on_topology_change(self, has_moved: bool) -> None:
         """Send summaries at once if the placement has changed or a peer has connected."""
@@ -152,29 +151,32 @@ class AntiEntropy:
             del self._queued[node, start, end]
             if self._is_needed(node, summary, start, end):
                 self._compared_ms[node, summary.start, summary.end] = self._host.now_ms()
-                pull = Pull(self._table, self._merge, self._peers, self._scheduler, node, start, end)
-                self._pulls[pull] = self._is_new_replica(summary, start, end)
                 is_whole = (start, end) == (summary.start, summary.end)
-                self._tasks.spawn(self._run(pull, summary.handoff_id if is_whole else 0))
+                self._tasks.spawn(self._run(self._add_pull(node, start, end), summary.handoff_id if is_whole else 0))
 
-    def _is_new_replica(self, summary: RangeSummary, start: int, end: int) -> bool:
-        """Return whether this node lacks even the first dots of some writer in these slots."""
-        return any(
-            not ours.context.prefix_of(writer)
-            for theirs in SlotContexts(summary.contexts).ranges(start, end)
-            for ours in self._table.contexts.ranges(theirs.start, theirs.end)
-            for writer in theirs.context.vector_clock().counts()
-        )
+    async def pull(self, node: NodeId, start: int, end: int) -> bool:
+        """Merge everything that a peer has in a slot range. Return False if that has failed."""
+        return await self._try(self._add_pull(node, start, end))
+
+    def _add_pull(self, node: NodeId, start: int, end: int) -> Pull:
+        pull = Pull(self._table, self._merge, self._peers, self._scheduler, node, start, end)
+        self._pulls[pull] = None
+        return pull
 
     async def _run(self, pull: Pull, handoff_id: int) -> None:
+        if await self._try(pull) and handoff_id:
+            self._peers.send(pull.node, HandedOff(handoff_id))
+
+    async def _try(self, pull: Pull) -> bool:
+        is_complete = True
         try:
             await pull.run(self._adopt)
-            if handoff_id:
-                self._peers.send(pull.node, HandedOff(handoff_id))
         except PullError as error:
             _log.debug("cannot pull slots %d to %d: %s", pull.start, pull.end - 1, error)
+            is_complete = False
         del self._pulls[pull]
         self._start_pulls()
+        return is_complete
 
     def _merge(self, objects: list[ObjectDelta]) -> bool:
         before = [self._table.get(delta.key) for delta in objects]
@@ -188,13 +190,6 @@ class AntiEntropy:
             if self._host.local_log.is_full():
                 raise PullError("this node's disk is full or too slow")
             self._writer.log(update)
-
-    def initial_source(self, slot: int) -> NodeId | None:
-        """Return the peer from which this node is receiving the first data of a slot, if it is a new replica."""
-        for pull, is_initial in self._pulls.items():
-            if is_initial and pull.start <= slot < pull.end:
-                return pull.node
-        return None
 
     async def export(
         self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[int]
