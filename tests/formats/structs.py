@@ -444,6 +444,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     eventual_messages.WriteReplica(digest=_DIGEST, timeout_s=1.5),
     eventual_messages.FetchBuckets(key=b"b1", hashes=[2]),
     eventual_messages.FetchedBuckets(buckets={1: b"b2"}, context=_CONTEXT),
+    eventual_messages.ConfirmResets(objects=[(b"b1", b"b2", (3,))]),
+    eventual_messages.ConfirmedResets(dots=[("s1", 2)], members={3: "s4"}),
     eventual_messages.ListViews(ranges=[(1, 2)]),
     eventual_messages.ViewList(histories=[_VIEW_HISTORY]),
     eventual_messages.Logged(view=_VIEW),

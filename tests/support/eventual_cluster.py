@@ -33,13 +33,35 @@ class Cart(quorate.EventualObject):
         return self.views.value
 
 
+class Poll(quorate.EventualObject):
+    votes: crdt.Map[str, crdt.Counter]
+
+    def vote(self, first: int, count: int = 1, n: int = 1) -> None:
+        for number in range(first, first + count):
+            self.votes[f"option {number}"] += n
+
+    def drop(self, number: int) -> None:
+        self.votes.discard(f"option {number}")
+
+
+async def fail_pull(*arguments: object) -> bool:
+    """Replaces `AntiEntropy.pull`, so that no replica catches up."""
+    return False
+
+
 class EventualCluster(Cluster):
-    """Simulated nodes that serve `Cart` and `Cell`."""
+    """Simulated nodes that serve `Cart`, `Poll` and `Cell`."""
 
     def __init__(self, node_count: int = 3, **options: Any) -> None:
-        super().__init__(served=(Cart, Cell), node_count=node_count, **options)
+        super().__init__(served=(Cart, Poll, Cell), node_count=node_count, **options)
         self.node_count = node_count
         self.wait_until(lambda: all(self._is_ready(node) for node in range(node_count)))
+        self.wait_until(self.has_caught_up)
+
+    def has_caught_up(self) -> bool:
+        """Return whether all running nodes have settled their view histories."""
+        histories = [history for router in self.routers().values() for history in router.local_state.views.ranges()]
+        return all(history.settled and not history.later for history in histories)
 
     def _is_ready(self, node: int) -> bool:
         routers = self.nodes.nodes[node].routers() if self.nodes.is_up(node) else []
@@ -62,10 +84,11 @@ class EventualCluster(Cluster):
         method: str = "",
         replicas: Replicas = Replicas.ONE,
         token: Iterable[SlotContext] = (),
+        type_name: str = "cart",
         **arguments: object,
     ) -> EventualResult:
-        """Call a method of a cart. An empty name reads the fields, and `DELETE` deletes the cart."""
-        eventual, target = self.frontend(node).eventual, ObjectName("cart", key)
+        """Call a method of an object. An empty name reads the fields, and `DELETE` deletes the object."""
+        eventual, target = self.frontend(node).eventual, ObjectName(type_name, key)
         options = EventualOptions(replicas, tuple(token))
         submit: Callable[[Callable[[EventualResult], None]], None] = partial(eventual.submit_delete, target, options)
         if method != "DELETE":

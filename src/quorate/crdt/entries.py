@@ -47,7 +47,7 @@ class Tally(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 
     Only the replica that the dot names increases `added` and `subtracted`. A reset by any replica records the totals
     that it observed instead of removing the entry, so that concurrent increments survive. Only the owner knows that no
-    such increment exists, so only the owner may remove the entry.
+    such increment exists, so no other replica may remove the entry while the owner can still write.
     """
 
     path: Path

@@ -193,6 +193,7 @@ class GroupManager:
             admission.known_voters,
             admission.known_incarnations,
             admission.is_leaving,
+            admission.exclusion_reason,
             lambda: node.cluster_frontend,
         )
         self._version = 0

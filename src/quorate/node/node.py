@@ -309,6 +309,7 @@ class Node:
             self.config.storage.snapshot_threshold_bytes,
             self._fail,
             lambda: self._driver.persist(CLUSTER_GROUP, []),
+            lambda: [log.estimate_snapshot_bytes() for log in self._group_manager.local_logs.values()],
         )
 
     def _build_backup_schedule(self) -> BackupSchedule:
@@ -558,6 +559,7 @@ class Node:
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
                 self._forget_recovered_members()
+                self._admission.review_exclusion()
                 self.peer_status.update_links()
                 self.peer_status.send_bootstrap_peers()
             if self._reconciler is None:

@@ -103,6 +103,7 @@ class StatusReporter:
             recovered=bool(identity.recovered_from),
             state=admission.state.value,
             waiting_for=admission.waiting_for(),
+            exclusion=admission.exclusion_reason(),
             node=config.node,
             incarnation=identity.incarnation,
             protocol=identity.protocol,

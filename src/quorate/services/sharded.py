@@ -64,6 +64,10 @@ class LocalLog(Protocol):
         """Return whether the router must refuse new data, because the disk is full or far behind."""
         ...
 
+    def has_space_for(self, size_bytes: int) -> bool:
+        """Return whether the log, even if it is full, can take a record of this size that removes data."""
+        ...
+
 
 class LocalState(Protocol):
     """The interface of the state that a router keeps in its `LocalLog`. The node loads it before the router starts."""
@@ -115,6 +119,10 @@ class RouterHost(Protocol):
 
     def is_leaving(self) -> bool:
         """Return whether this node is being removed or replaced, so that its local state may vanish at any time."""
+        ...
+
+    def exclusion_reason(self) -> str | None:
+        """Return why the cluster will never accept this node's local state again, or None if it knows of no reason."""
         ...
 
     def is_dropped(self, shard: ShardId) -> bool:

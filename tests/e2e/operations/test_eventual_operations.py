@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import urllib.request
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +17,14 @@ from tests.support.e2e.cart_cluster import (
     assert_no_tracebacks,
     call,
     delete,
+    request,
     start_cluster,
     start_nodes,
     wait_for_carts,
 )
 from tests.support.e2e.cluster import Cluster, Node, eventually, fail, quorate, succeed
 from tests.support.e2e.shards import change, wait_until_healthy
+from tests.support.e2e.small_disks import mounted_disk
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -76,7 +79,67 @@ def test_restored_cluster_has_all_objects_and_keeps_counting(
     change(restored, "member", "remove", "0")
     first.exit_code()
     wait_for_carts([second], expected)
+    for key in KEYS:
+        delete(second, key)
+    eventually(lambda: used_bytes(second) == 0, "the counters of the old cluster and the removed node are freed")
     assert_no_tracebacks(restored)
+
+
+def used_bytes(node: Node) -> int:
+    return int(node.require_status().raw["routers"][0]["frontend"]["eventual_bytes"])
+
+
+def test_node_of_the_cluster_before_a_recovery_refuses_requests(make_cluster: MakeCluster) -> None:
+    cluster = start_cluster(make_cluster)
+    survivor, former, _ = cluster.nodes
+    for node in cluster.nodes:
+        call(node, "ann/view", "all")
+    for node in cluster.nodes:
+        node.kill()
+    succeed(quorate("recover", "--data", str(survivor.data), "--yes"))
+    start_nodes(cluster, survivor)
+    assert call(survivor, "ann/view", "all").body == 4
+    delete(survivor, "ann")
+    eventually(lambda: used_bytes(survivor) == 0, "the counters of the lost nodes are freed")
+
+    def is_refused() -> bool:
+        with suppress(OSError):
+            response = request(former, "POST", "ann/view", {})
+            return response.status == 503 and "recovered or restored without node 1" in str(response.body)
+        return False
+
+    cluster.start_node(former)
+    eventually(is_refused, "the former member refuses writes")
+    assert former.get_json("/readyz/eventual") is None
+    survivor.kill()
+    former.kill()
+    cluster.start_node(former)
+    eventually(is_refused, "it remembers its exclusion after a restart")
+
+
+def test_full_volume_recovers_after_deletions(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    with mounted_disk(tmp_path / "volume", 12 << 20) as disk:
+        storage = {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 64 << 20}
+        cluster = start_cluster(make_cluster, 1, data=str(disk.directory / "data"), storage=storage)
+        [node], keys = cluster.nodes, list[str]()
+
+        def can_write(key: str) -> bool:
+            return request(node, "POST", f"{key}/add", {"item": "x" * 50_000}).status == 200
+
+        def is_full_for_good() -> bool:
+            while can_write(key := f"c{len(keys)}"):
+                keys.append(key)
+            log = node.log_text()
+            return log.rfind("local log could not be taken") > log.rfind("local log: took a snapshot")
+
+        try:
+            eventually(is_full_for_good, "writes are rejected and no snapshot fits")
+            call(node, f"{keys[0]}/remove", "all", item="x" * 50_000)
+            for key in keys[1:]:
+                delete(node, key)
+            eventually(lambda: can_write("after"), "writes are accepted again")
+        finally:
+            cluster.close()
 
 
 def test_removal_waits_for_writes_and_an_isolated_node_stays_ready(make_cluster: MakeCluster, tmp_path: Path) -> None:

@@ -8,10 +8,11 @@ from tests.mutation.campaign import EVENTUAL
 from tests.mutation.mutant import Change, Mutant
 
 _CALLS: Final = "quorate.services.objects.eventual.call_queues"
-_COORDINATOR: Final = "quorate.services.objects.eventual.coordinator"
+_CATCH_UP: Final = "quorate.services.objects.eventual.repair.catch_up"
 _HANDOFF: Final = "quorate.services.objects.eventual.repair.handoff"
 _PULL: Final = "quorate.services.objects.eventual.repair.pull"
 _QUORUMS: Final = "quorate.services.objects.eventual.quorums"
+_SWEEPER: Final = "quorate.services.objects.eventual.repair.sweeper"
 _TABLE: Final = "quorate.services.objects.eventual.table"
 _WRITER: Final = "quorate.services.objects.eventual.writer"
 
@@ -45,9 +46,9 @@ MUTANTS: Final = (
     _mutant(
         "reset_tallies_are_kept",
         "Bounded metadata: the owner of a tally that was reset does not remove it",
-        _COORDINATOR,
-        "if key in table.reset_keys and slots.is_local and",
-        "if False and",
+        _SWEEPER,
+        "if key in table.reset_keys and slots.is_local:",
+        "if False:",
     ),
     _mutant(
         "eventual_response_before_fsync",
@@ -145,21 +146,51 @@ MUTANTS: Final = (
         "quorum_read_counts_one_replica_twice",
         "Overlapping quorums: a request gathers one replica too few",
         _QUORUMS,
-        "needed = options.replicas.count(slots.replica_count)\n",
-        "needed = max(1, options.replicas.count(slots.replica_count) - 1)\n",
+        "votes: dict[NodeId, View | None] = {}\n        digests",
+        """first = self._placement.range_of(slot)
+        votes: dict[NodeId, View | None] = dict.fromkeys(first.peers[:1], first.view)
+        digests""",
     ),
     _mutant(
         "quorum_write_counts_timeouts",
         "Overlapping quorums: a replica that did not respond counts toward a write's quorum",
         _QUORUMS,
         "if isinstance(response, Logged):",
-        "if True:",
+        "if response := response or Logged(slots.view):",
+    ),
+    _mutant(
+        "new_replica_counts_before_it_has_the_data",
+        "Overlapping quorums: a replica that has just received slots counts toward a quorum while it is still empty",
+        _QUORUMS,
+        "if self._host.node_id in view.voters and history.is_settled_in(view) else None",
+        "if self._host.node_id in view.voters else None",
+    ),
+    _mutant(
+        "catch_up_copies_nothing",
+        "Overlapping quorums: a replica counts in a new replica set without having pulled from the earlier one",
+        _CATCH_UP,
+        "for node in sources:\n",
+        "for node in ():\n",
+    ),
+    _mutant(
+        "reset_discarded_while_its_writer_runs",
+        "Exact counters: a replica discards the reset tally of a writer that can still increase it",
+        _SWEEPER,
+        "if is_merged and dot[0] != self._table.replica_id:",
+        "if is_merged:",
+    ),
+    _mutant(
+        "reset_discarded_before_all_replicas_have_it",
+        "Deleted data: a replica discards a fenced writer's reset tally that another replica lacks or has exceeded",
+        _SWEEPER,
+        "if not isinstance(response, ConfirmedResets) or response.members != members:\n                return False",
+        "if not isinstance(response, ConfirmedResets) or response.members != members:\n                continue",
     ),
     _mutant(
         "replica_refuses_writes_while_peer_is_down",
         "Availability: a replica accepts writes only while it reaches all the others",
         _CALLS,
-        "if self._host.local_log.is_full():",
-        "if self._host.local_log.is_full() or not all(map(self._host.is_connected, slots.peers)):",
+        "if not self._writer.has_room_for(update):",
+        "if not self._writer.has_room_for(update) or not all(map(self._host.is_connected, slots.peers)):",
     ),
 )

@@ -65,5 +65,8 @@ class FakePeerAdmission:
     def is_member(self, node: int) -> bool:
         return self.members is None or node in self.members
 
+    def is_from_earlier_cluster(self, peer: PeerIdentity) -> bool:
+        return False
+
     def on_rejected_by(self, peer: int, code: RejectionCode, cluster_id: str, reason: str) -> None:
         self.rejections.append((peer, code, cluster_id, reason))

@@ -110,6 +110,10 @@ class PeerAuthorizer(Protocol):
         """Return whether `node` is a member. An admitted non-member is subject to lower size limits."""
         ...
 
+    def is_from_earlier_cluster(self, peer: PeerIdentity) -> bool:
+        """Return whether a peer with another cluster id belongs to a cluster that this node's cluster has replaced."""
+        ...
+
     def on_rejected_by(self, peer: int, code: RejectionCode, cluster_id: str, reason: str) -> None:
         """Handle a rejection by the node at the address of `peer`. `cluster_id` is that of the rejecting node."""
         ...
@@ -243,10 +247,11 @@ class Handshake:
     def _admit(self, remote: PeerIdentity, local: LocalIdentity) -> None:
         _validate_identity(remote)
         if local.cluster_id and remote.cluster_id and remote.cluster_id != local.cluster_id:
+            is_earlier = self.authorizer.is_from_earlier_cluster(remote)
             raise HandshakeError(
                 f"node {remote.node} has cluster id {remote.cluster_id[:8]}, but node {local.node} has cluster id "
                 f"{local.cluster_id[:8]}: a recovered cluster has a new id and does not accept nodes of the old one",
-                RejectionCode.OTHER_CLUSTER,
+                RejectionCode.RECOVERED if is_earlier else RejectionCode.OTHER_CLUSTER,
             )
         oldest, newest = remote.formats
         if not oldest <= local.format <= newest:

@@ -36,6 +36,8 @@ class RejectionCode(enum.StrEnum):
     UNKNOWN = "unknown"
     """The node is not a member and never was."""
     REMOVED = "removed"
+    RECOVERED = "recovered"
+    """The node belongs to a cluster from which the rejecting node's cluster was recovered or restored."""
     MISDIRECTED = "misdirected"
     """The dialing node reached a different node than it intended."""
     OTHER = "other"

@@ -294,6 +294,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str | None = None
     recovered: bool = False
     """Whether `quorate recover` or `quorate snapshot restore` created the cluster on this node."""
+    exclusion: str | None = None
+    """Why the cluster no longer accepts this node, for example because it was recovered without it."""
     state: str = "member"
     """One of "forming", "joining" and "member"."""
     waiting_for: str | None = None

@@ -56,6 +56,8 @@ def _node_reasons(status: NodeStatus) -> list[str]:
     reasons = []
     if status.failure is not None:
         reasons.append(f"the node has failed: {status.failure}")
+    if status.exclusion is not None:
+        reasons.append(status.exclusion)
     if status.state != "member":
         waiting = f": {status.waiting_for}" if status.waiting_for else ""
         reasons.append(f"the node is {status.state}{waiting}")

@@ -132,6 +132,7 @@ class PeerAdmission:
         """The peer addresses that admitted peers sent in their handshakes."""
         self._rejections: dict[NodeId, str] = {}
         """Human-readable reasons why peers rejected this node."""
+        self._exclusion = identity.exclusion
         if identity.cluster_id:
             self.state = JoinState.MEMBER
         elif joining or config.join:
@@ -205,6 +206,22 @@ class PeerAdmission:
         if self.node not in store.members:
             return self.node in store.leaving or self.local_identity().incarnation in store.removed
         return any(member.replaces == self.node and member.incarnation for member in store.members.values())
+
+    def exclusion_reason(self) -> str | None:
+        """Return why the cluster will never accept this node's data again, or None if this node knows of no reason."""
+        return self._exclusion or self._store.removal_reason(self._identity.incarnation)
+
+    def review_exclusion(self) -> None:
+        """Disregard a recovery if this node's own cluster has a leader. Otherwise a mistaken one would stop it."""
+        if self._exclusion and self._cluster_leader() is not None:
+            self._set_exclusion("")
+
+    def _set_exclusion(self, reason: str) -> None:
+        self._exclusion = reason
+        try:
+            self._identity.record_exclusion(reason)
+        except OSError as error:
+            _log.warning("cannot save whether this node is excluded for the next start: %s", error)
 
     def known_members(self) -> list[NodeId]:
         """Return this node and the current and leaving members in order, as far as they are known without a quorum."""
@@ -382,6 +399,9 @@ class PeerAdmission:
         self.peer_listeners[peer.node] = peer.listeners
         self._rejections.pop(peer.node, None)
 
+    def is_from_earlier_cluster(self, peer: PeerIdentity) -> bool:
+        return peer.cluster_id == self._identity.recovered_from or peer.incarnation in self._newest_store().removed
+
     def on_rejected_by(self, peer: NodeId, code: RejectionCode, cluster_id: str, reason: str) -> None:
         """Record a peer's rejection of this node, and start joining or shut down if the rejection requires it."""
         self._rejections[peer] = f"node {peer}: {reason}"
@@ -394,7 +414,14 @@ class PeerAdmission:
             )
             self.state = JoinState.JOINING
         elif code is RejectionCode.REMOVED:
+            self._set_exclusion(reason)
             self._on_removed(RemovedFromClusterError(reason))
+        elif code is RejectionCode.RECOVERED and not self._exclusion and self._cluster_leader() is None:
+            self._set_exclusion(
+                f"the cluster was recovered or restored without node {self.node}, as node {peer} has reported; to "
+                "rejoin, it must be added again with an empty data directory"
+            )
+            _log.error("%s", self._exclusion)
 
     # --- forming -----------------------------------------------------------------------------
 

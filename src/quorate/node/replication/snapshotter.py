@@ -106,8 +106,13 @@ class Snapshotter:
         threshold_bytes: int,
         on_failure: Callable[[BaseException], None],
         write_wal: Callable[[], None],
+        estimate_local_snapshots: Callable[[], list[int]],
     ) -> None:
-        """`write_wal` schedules a write of the WAL's buffered records."""
+        """`write_wal` schedules a write of the WAL's buffered records.
+
+        `estimate_local_snapshots` returns the sizes of the local logs' next snapshots, which use the reserve too.
+        """
+        self._estimate_local_snapshots = estimate_local_snapshots
         self._write_wal = write_wal
         self._groups = groups
         self._snapshots = snapshots
@@ -202,7 +207,9 @@ class Snapshotter:
     def _check_space(self) -> None:
         """Keep a reserve for the largest group's next snapshot while the disk is running low. Raises `OSError`."""
         segment_bytes = self._wal.segment_bytes
-        estimated_bytes = max(map(_estimate_snapshot_bytes, self._groups.values()), default=0)
+        estimated_bytes = max(
+            [0, *map(_estimate_snapshot_bytes, self._groups.values()), *self._estimate_local_snapshots()]
+        )
         needed_bytes = max(estimated_bytes, segment_bytes // 4)
         available_bytes, reserve_bytes = self._snapshots.available_bytes(), self._snapshots.reserve_bytes()
         self._is_space_low = available_bytes < needed_bytes + 2 * segment_bytes

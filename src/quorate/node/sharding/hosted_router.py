@@ -56,6 +56,7 @@ class RouterEnvironment:
     voters: Callable[[], Collection[NodeId]]
     incarnations: Callable[[], Mapping[NodeId, str]]
     is_leaving: Callable[[], bool]
+    exclusion_reason: Callable[[], str | None]
     cluster_frontend: Callable[[], ClusterFrontend | None]
 
 
@@ -214,6 +215,9 @@ class HostedRouter:
 
     def is_leaving(self) -> bool:
         return self._environment.is_leaving()
+
+    def exclusion_reason(self) -> str | None:
+        return self._environment.exclusion_reason()
 
     def is_dropped(self, shard: ShardId) -> bool:
         return shard not in self._shard_map.groups and shard < self._next_shard

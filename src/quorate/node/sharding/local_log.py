@@ -30,7 +30,13 @@ from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredStat
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.snapshotter import RETRY_DELAY_MS, CorruptDataError, find_snapshot, write_chunks
+from quorate.node.replication.snapshotter import (
+    FULL_DISK_RETRY_DELAY_MS,
+    RETRY_DELAY_MS,
+    CorruptDataError,
+    find_snapshot,
+    write_chunks,
+)
 from quorate.services.sharded import LocalState, Router
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.format import AppliedThrough, WalRecord
@@ -139,7 +145,7 @@ class HostedLocalLog:
         self._snapshot_index = recovered.compacted.index
         self._snapshot_bytes = 0
         self._snapshot_task: asyncio.Task[None] | None = None
-        self._retry_at_ms = 0
+        self._snapshot_started_ms = self._retry_at_ms = self._full_disk_retry_at_ms = 0
         self._is_stopped = False
 
     # --- lifecycle ---------------------------------------------------------------------------
@@ -198,9 +204,15 @@ class HostedLocalLog:
             callback()
 
     def is_full(self) -> bool:
-        if self._is_stopped or not self.is_loaded or self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES:
-            return True
-        return self._storage.wal.is_full
+        return not self._is_writable() or self._storage.wal.is_full
+
+    def has_space_for(self, size_bytes: int) -> bool:
+        unsynced_bytes = self._appended_bytes - self._durable_bytes
+        return self._is_writable() and self._storage.host.has_space_for(unsynced_bytes + size_bytes)
+
+    def _is_writable(self) -> bool:
+        is_disk_behind = self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES
+        return self.is_loaded and not self._is_stopped and not is_disk_behind
 
     # --- entries -----------------------------------------------------------------------------
 
@@ -226,17 +238,25 @@ class HostedLocalLog:
 
     # --- snapshots ---------------------------------------------------------------------------
 
+    def estimate_snapshot_bytes(self) -> int:
+        """Return the size that the next snapshot would have if every record since the last one had added data."""
+        return self._snapshot_bytes + self._bytes_since_snapshot
+
     def tick(self, now_ms: int) -> None:
-        """Start a snapshot if the log has grown in proportion to the state, or keeps a large WAL from shrinking."""
-        if self._last_index == self._snapshot_index or self._snapshot_task is not None or now_ms < self._retry_at_ms:
+        """Start a snapshot if the log has grown in proportion to the state, or keeps a large WAL from shrinking.
+
+        On a full disk, any new record may have been a deletion, after which a snapshot frees space.
+        """
+        wal = self._storage.wal
+        retry_at_ms = self._full_disk_retry_at_ms if wal.is_full else self._retry_at_ms
+        if self._last_index == self._snapshot_index or self._snapshot_task is not None or now_ms < retry_at_ms:
             return
         if self._is_stopped or self._driver.is_halted() or (self._router is not None and not self.is_loaded):
             return
-        wal = self._storage.wal
         due_bytes = max(self._storage.snapshot_threshold_bytes, self._snapshot_bytes // 2)
-        if self._bytes_since_snapshot >= due_bytes or (
-            (wal.size_bytes() > 2 * due_bytes or wal.is_full) and wal.pinning_group() == self.group_id
-        ):
+        is_pinning = wal.size_bytes() > 2 * due_bytes and wal.pinning_group() == self.group_id
+        if self._bytes_since_snapshot >= due_bytes or is_pinning or wal.is_full:
+            self._snapshot_started_ms = now_ms
             self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(), name="local-snapshot")
             self._snapshot_task.add_done_callback(self._on_snapshot_done)
 
@@ -281,9 +301,12 @@ class HostedLocalLog:
             await asyncio.wait([self._snapshot_task])
 
     def _on_snapshot_done(self, task: asyncio.Task[None]) -> None:
-        self._snapshot_task = None
+        self._snapshot_task, now_ms = None, self._storage.host.now_ms()
+        self._full_disk_retry_at_ms = now_ms + FULL_DISK_RETRY_DELAY_MS + 5 * (now_ms - self._snapshot_started_ms)
         if not task.cancelled() and (error := task.exception()) is not None:
             # A failed snapshot costs only WAL space and loses no data.
-            self._retry_at_ms = self._storage.host.now_ms() + RETRY_DELAY_MS
+            is_repeated, self._retry_at_ms = now_ms < self._retry_at_ms, now_ms + RETRY_DELAY_MS
+            if is_repeated:
+                return
             exc_info = None if isinstance(error, OSError) else error
             _log.error("a snapshot of the local log could not be taken: %s; will retry", error, exc_info=exc_info)

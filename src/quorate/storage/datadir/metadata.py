@@ -106,6 +106,7 @@ class _IdentityRecord(msgspec.Struct, frozen=True):
     addresses: dict[int, str] = {}
     voters: list[int] = []
     recovered_from: str = ""
+    exclusion: str = ""
 
 
 class _FormatHeader(msgspec.Struct, frozen=True):
@@ -259,6 +260,14 @@ class Identity:
         It consists of zeros if the data was imported from another system.
         """
         return self._record.recovered_from
+
+    @property
+    def exclusion(self) -> str:
+        """The reason that a peer gave for rejecting this directory for good, or an empty string."""
+        return self._record.exclusion
+
+    def record_exclusion(self, reason: str) -> None:
+        self._update(msgspec.structs.replace(self._record, exclusion=reason))
 
     @property
     def format(self) -> int:

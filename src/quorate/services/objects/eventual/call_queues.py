@@ -158,7 +158,7 @@ class CallQueues:
         find_changes = self._writer.deletion if call.operation is BuiltIn.DELETE else self._writer.cleanup
         changes, problem = find_changes(queue.key), None
         if changes.entries or changes.removed:
-            problem = self._write(queue, slots, changes, may_grow=True)
+            problem = self._write(queue, slots, changes)
             call.is_logged = problem is None
             self._monitor.write_count += call.is_logged and call.operation is BuiltIn.DELETE
         result = EventualResult(b"" if problem else value, problem, self._observed(queue, slots))
@@ -206,7 +206,7 @@ class CallQueues:
         """Log a batch's changes, and respond once they are durable. Return the number of calls that are finished."""
         problem = result.problem
         if problem is None and result.state is not None:
-            problem = self._write(queue, slots, decode_changes(result.state), may_grow=False)
+            problem = self._write(queue, slots, decode_changes(result.state))
         if problem is not None:
             if len(batch) > 1:
                 for call in batch:
@@ -227,12 +227,12 @@ class CallQueues:
         for call, result in zip(batch, results, strict=False):
             self._finish(call, result)
 
-    def _write(self, queue: _ObjectQueue, slots: ReplicatedRange, changes: Changes, may_grow: bool) -> Problem | None:
+    def _write(self, queue: _ObjectQueue, slots: ReplicatedRange, changes: Changes) -> Problem | None:
         """Commit changes, or return the reason why they are refused."""
-        if self._host.local_log.is_full():
-            return not_executed("this node's disk is full or too slow")
         update = self._writer.prepare(queue.key, slots, changes)
-        problem = None if may_grow else self._check_size(update.objects[0], slots)
+        if not self._writer.has_room_for(update):
+            return not_executed("this node's disk is full or too slow")
+        problem = self._check_size(update.objects[0], slots)
         if problem is None:
             self._writer.commit(slots, update)
         return problem
@@ -243,7 +243,7 @@ class CallQueues:
         if not is_over_quota and old_bytes + len(delta.state) + 8 <= MAX_STATE_BYTES:
             return None
         new_bytes = len(self._table.joined_state(delta))
-        if new_bytes <= old_bytes:
+        if new_bytes <= old_bytes or self._table.is_removal(delta):
             return None
         if new_bytes > MAX_STATE_BYTES:
             advice = "remove some of its data, or split it across several objects"

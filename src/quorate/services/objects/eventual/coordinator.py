@@ -18,6 +18,7 @@ from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.eventual.call_queues import BuiltIn, CallQueues, QueuedCall
 from quorate.services.objects.eventual.messages import (
     Body,
+    ConfirmResets,
     DescribeSpans,
     FetchBuckets,
     FetchObjects,
@@ -40,6 +41,7 @@ from quorate.services.objects.eventual.quorums import Quorums, Rounds
 from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
 from quorate.services.objects.eventual.repair.catch_up import CatchUp
 from quorate.services.objects.eventual.repair.pull import describe_spans, fetch_objects
+from quorate.services.objects.eventual.repair.sweeper import Sweeper
 from quorate.services.objects.eventual.requests import (
     EventualOptions,
     EventualPage,
@@ -53,7 +55,7 @@ from quorate.services.objects.eventual.transfer import LogFullError, Transfer
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.result import OVER_QUOTA
-from quorate.services.objects.store.commands import object_key, object_slot, parse_object_key
+from quorate.services.objects.store.commands import object_key, object_slot
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
@@ -61,13 +63,6 @@ FORWARDED_TIME_FRACTION: Final = 0.9
 """The part of the remaining time that a replica gets for a forwarded request, so that its error can arrive in time."""
 MIN_FORWARDED_FRACTION: Final = 0.2
 """A request is not forwarded with less of its time left, because a refusal is more useful than an unknown outcome."""
-SWEPT_KEYS_PER_TICK: Final = 500
-SWEPT_BYTES_PER_KEY: Final = 500
-"""Decoding this much of an object's state counts as one more key."""
-SWEEP_PAUSE_MS_PER_KEY: Final = 0.3
-"""The pause after a pass, for each key that it could not free. The keys of a lost replica ID stay forever."""
-MAX_SWEEP_PAUSE_MS: Final = 10_000
-CLEANUP_TIMEOUT_S: Final = 10.0
 
 
 class Coordinator:
@@ -93,12 +88,9 @@ class Coordinator:
         self.anti_entropy: Final = AntiEntropy(
             host, table, placement, writer, peers, monitor, config.scheduler, self._tasks
         )
+        self._sweeper: Final = Sweeper(host, table, placement, writer, peers, self._queues, self._tasks)
         self._catch_up: Final = CatchUp(host, table, placement, writer, peers, self.anti_entropy, self._tasks)
         self._is_running = False
-        self._unswept: list[bytes] = []
-        self._swept_version = 0
-        self._sweep_pause_ms = 0.0
-        self._last_sweep_ms = 0
 
     def start(self) -> None:
         self._is_running = True
@@ -139,6 +131,8 @@ class Coordinator:
     def _find_problem(self) -> Problem | None:
         if not self._is_running:
             return not_executed("this node is starting or stopping")
+        if (reason := self._host.exclusion_reason()) is not None:
+            return not_executed(f"{reason}; use another node")
         self._catch_up.log_views()
         return None
 
@@ -170,7 +164,7 @@ class Coordinator:
     ) -> None:
         if result is None or _may_run_elsewhere(result):
             self._tasks.spawn(self._route(request, deadline_s, on_result, result))
-        elif self._host.is_leaving():
+        elif self._host.is_leaving() or self._host.exclusion_reason() is not None:
             self._tasks.spawn(self._respond_once_replicated(request, result, version, deadline_s, on_result))
         else:
             on_result(result)
@@ -232,9 +226,11 @@ class Coordinator:
         key, level = object_key(request.target), request.options.replicas
         if level is Replicas.ONE and self._host.is_leaving():
             level = Replicas.QUORUM  # The other members may cut this node off before its push arrives.
-        if result.problem or _is_read(request) or level is Replicas.ONE:
+        if result.problem or _is_read(request):
             return result
-        problem = await self._quorums.replicate(key, level, version, deadline_s)
+        if (reason := self._host.exclusion_reason()) is not None:
+            return EventualResult(problem=outcome_unknown(reason))
+        problem = None if level is Replicas.ONE else await self._quorums.replicate(key, level, version, deadline_s)
         return result if problem is None else EventualResult(problem=problem, observed=result.observed)
 
     async def _forward(
@@ -274,6 +270,8 @@ class Coordinator:
             self._tasks.spawn(self._serve_write(sender, call_id, body))
         elif isinstance(body, FetchBuckets):
             self.peers.respond(sender, call_id, self._transfer.differing_buckets(body))
+        elif isinstance(body, ConfirmResets):
+            self.peers.respond(sender, call_id, self._sweeper.confirm_resets(body))
         elif isinstance(body, ListViews):
             self.peers.respond(sender, call_id, self._catch_up.list_views(body))
         elif isinstance(body, Summaries):
@@ -313,7 +311,7 @@ class Coordinator:
             has_moved = self._placement.refresh()
             if has_moved:
                 self._monitor.on_placement_change()
-                self._swept_version = 0
+            self._sweeper.schedule_pass()
             self.peers.on_connections_changed()
             self._catch_up.on_topology_change(has_moved)
             if self._is_in_use():
@@ -329,37 +327,10 @@ class Coordinator:
         if self._is_running and self._is_in_use():
             self._catch_up.log_views()
             self.anti_entropy.tick(now_ms)
-            self._sweep(now_ms)
-
-    def _sweep(self, now_ms: int) -> None:
-        """Free the extra contexts and reset tallies that are no longer needed. A pass starts after every change."""
-        table = self.table
-        if not self._unswept:
-            pause_ms = min(self._sweep_pause_ms, MAX_SWEEP_PAUSE_MS)
-            if self._swept_version == table.version or now_ms < self._last_sweep_ms + pause_ms:
-                return
-            self._sweep_pause_ms = 0.0
-            self._unswept, self._swept_version = [*table.extra_contexts, *table.reset_keys], table.version
-        self._last_sweep_ms, budget = now_ms, float(SWEPT_KEYS_PER_TICK)
-        while self._unswept and budget > 0:
-            key = self._unswept.pop()
-            cost = 1 + len(table.get(key)) / SWEPT_BYTES_PER_KEY if key in table.reset_keys else 1
-            budget -= cost
-            table.discard_extra_context(key)
-            slots = self._placement.range_of(object_slot(key))
-            if key in table.reset_keys and slots.is_local and self._writer.cleanup(key).removed:
-                deadline_s = asyncio.get_running_loop().time() + CLEANUP_TIMEOUT_S
-                cleanup = QueuedCall(BuiltIn.CLEANUP, deadline_s, table.version, self._on_cleanup_result)
-                self._queues.submit(parse_object_key(key), cleanup)
-            elif key in table.reset_keys or key in table.extra_contexts:
-                self._sweep_pause_ms += cost * SWEEP_PAUSE_MS_PER_KEY
-
-    def _on_cleanup_result(self, result: EventualResult | None) -> None:
-        if result is not None and result.problem is not None:
-            self._swept_version = 0
+            self._sweeper.tick(now_ms)
 
     def is_idle(self) -> bool:
-        return not self._unswept and not self.anti_entropy.handoffs.is_dropping()
+        return self._sweeper.is_idle() and not self.anti_entropy.handoffs.is_dropping()
 
     def stats(self) -> dict[str, int]:
         """Return the statistics by name, or none if the node has neither such classes nor such data."""

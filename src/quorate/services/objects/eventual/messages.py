@@ -7,7 +7,7 @@ from typing import TypeAlias
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.crdt.context import CausalContext
+from quorate.crdt.context import CausalContext, Dot
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.eventual.records import ObjectDelta
@@ -175,8 +175,25 @@ class ViewList(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     histories: list[ViewHistory]
 
 
+class ConfirmResets(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+    """Asks whether reset tallies may be discarded. See `repair.sweeper`."""
+
+    objects: list[tuple[bytes, bytes, tuple[NodeId, ...]]]
+    """The key of each object, its encoded reset tallies, and its replicas other than the sender."""
+
+
+class ConfirmedResets(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
+    """The response to `ConfirmResets`."""
+
+    dots: list[Dot]
+    members: dict[NodeId, str]
+    """The only nodes from which the sender accepts data, or nothing if it is not certain of them."""
+
+
 Body: TypeAlias = (
     Push
+    | ConfirmResets
+    | ConfirmedResets
     | WriteReplica
     | FetchBuckets
     | FetchedBuckets

@@ -121,6 +121,14 @@ class ObjectTable:
         context = self.context_of(delta.key)
         return encode_entries(join(decode_entries(state), context, decode_entries(delta.state), delta.context))
 
+    def growth_bytes(self, delta: ObjectDelta) -> int:
+        """Return by how much merging the delta would enlarge an object, not counting the tallies that are reset."""
+        return _live_bytes(self.joined_state(delta)) - _live_bytes(self.get(delta.key))
+
+    def is_removal(self, delta: ObjectDelta) -> bool:
+        """Return whether a delta adds nothing, or less than it removes. Its reset tallies can still take more space."""
+        return all(map(_is_reset, decode_entries(delta.state).values())) or self.growth_bytes(delta) < 0
+
     def patched_state(self, patch: Patch) -> ObjectDelta:
         """Return the full state that a patch describes."""
         entries = decode_entries(self.get(patch.key))
@@ -292,6 +300,10 @@ def _encode_snapshot(
 
 def _row_bytes(key: bytes, state: bytes | None) -> int:
     return 0 if state is None else ROW_OVERHEAD_BYTES + len(key) + len(state)
+
+
+def _live_bytes(state: bytes) -> int:
+    return len(encode_entries({dot: entry for dot, entry in decode_entries(state).items() if not _is_reset(entry)}))
 
 
 def _is_reset(entry: object) -> bool:

@@ -54,6 +54,8 @@ class Writer:
         self._next_replica_id = ""
         self._outbox: dict[NodeId, list[bytes]] = {}
         """The durable deltas that have not been pushed yet."""
+        self.confirmed_resets: Final[Entries] = {}
+        """The reset tallies of fenced writers that the next `cleanup` may remove. `repair.sweeper` maintains it."""
 
     def start(self) -> None:
         """Give up the replica ID if the log may have lost dots that other nodes know. It must not be sealed then."""
@@ -73,7 +75,9 @@ class Writer:
         """Merge full states from a peer. Return False if there is something new and the log has no room for it."""
         new = [delta for delta in objects if not self._table.includes(delta)]
         if new and self._host.local_log.is_full():
-            return False
+            is_growing = any(self._table.growth_bytes(delta) > 0 for delta in new)
+            if is_growing or not self._host.local_log.has_space_for(len(encode_record(Update(tuple(new))))):
+                return False
         small: list[ObjectDelta] = []
         for delta in new:
             if len(self._table.get(delta.key)) > SMALL_STATE_BYTES:
@@ -92,15 +96,20 @@ class Writer:
 
     def receive(self, push: Push) -> None:
         """Merge and log a peer's deltas, unless the log has no room for them. Anti-entropy then repairs the loss."""
-        log = self._host.local_log
-        if log.is_full():
-            return
         for data in push.records:
             update = decode_record(data)
             if not isinstance(update, Update):
                 raise ValueError(f"a peer pushed a {type(update).__name__} instead of an Update")
-            self._table.apply(update)
-            log.append(data)
+            if self.has_room_for(update):
+                self._table.apply(update)
+                self._host.local_log.append(data)
+
+    def has_room_for(self, update: Update) -> bool:
+        """Return whether the log can take a delta. A full disk still takes removals, which are the way to free it."""
+        log = self._host.local_log
+        if not log.is_full():
+            return True
+        return log.has_space_for(len(encode_record(update))) and all(map(self._table.is_removal, update.objects))
 
     # --- local changes -----------------------------------------------------------------------
 
@@ -187,7 +196,8 @@ class Writer:
         """Return the changes that remove the reset tallies which no concurrent increment can revive."""
         entries = decode_entries(self._table.get(key))
         reset = [dot for dot, entry in entries.items() if isinstance(entry, Tally) and entry.is_reset()]
-        return Changes({}, [dot for dot in reset if self._is_final(key, dot[0])])
+        confirmed = self.confirmed_resets
+        return Changes({}, [dot for dot in reset if confirmed.get(dot) == entries[dot] or self._is_final(key, dot[0])])
 
     def _is_final(self, key: bytes, owner: str) -> bool:
         """Return whether this node has seen every increment that `owner` has made to the object."""

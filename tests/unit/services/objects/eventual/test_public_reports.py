@@ -13,7 +13,7 @@ from quorate.services.objects.eventual.repair import pull
 from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
 from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
-from tests.support.eventual_cluster import EventualCluster
+from tests.support.eventual_cluster import EventualCluster, fail_pull
 
 
 def exchange(left: crdt.Replica[Any], right: crdt.Replica[Any]) -> None:
@@ -35,9 +35,12 @@ def test_wiped_node_writes_before_it_is_repaired() -> None:
     cluster.nodes.wipe(0)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(AntiEntropy, "_start_pulls", lambda self: None)
+        patch.setattr(AntiEntropy, "pull", fail_pull)
         cluster.restart(0)
+        cluster.isolate(0)
         cluster.write(0, "ann", "add", item="jam")
         assert cluster.write(0, "ann", "view").value == b"1"
+    cluster.heal()
     cluster.converge()
     assert cluster.read(1, "ann") == {"items": ["jam", "tea"], "views": 2}
 
@@ -88,6 +91,7 @@ def test_former_replica_restarts_with_a_unique_write_and_deleted_objects() -> No
         cluster.write(0, key, "add", item="deleted", replicas=Replicas.ALL)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(AntiEntropy, "_start_pulls", lambda self: None)
+        patch.setattr(AntiEntropy, "pull", fail_pull)
         cluster.isolate(3)
         for key in keys:
             cluster.write(3, key, "add", item="unique")

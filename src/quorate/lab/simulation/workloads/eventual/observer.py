@@ -4,6 +4,7 @@ It tells `history` where each request ran, and when replicas moved or lost their
 
 - no write leaves its node before it is durable, and no dot is used for two different entries;
 - a context never includes a removal whose entry is still there, and a snapshot recreates its table;
+- a count that a replica has deleted never returns there, and a reset tally stays while anything can revive it;
 - a write to a register has a later timestamp than those that it replaces;
 - a write at level `quorum` or `all` is on that many nodes when it is acknowledged;
 - a node drops slots only after every current replica has them;
@@ -50,7 +51,7 @@ from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehav
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
-from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
+from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
@@ -96,8 +97,6 @@ class ClusterObserver:
         """For each node, the latest process that has loaded its table. It may be dead."""
         self.last_writes: Final[dict[tuple[str, int], tuple[bytes, Dot]]] = {}
         """The row key and the last dot of each write, by its board and the marks that it added."""
-        self.abandoned_ids: Final[set[str]] = set()
-        """The replica IDs that were given up after a torn write. They are never sealed, so their tallies stay."""
         self.last_wipe_s = 0.0
         """The last time at which a node started with an empty directory."""
         self._placement: object = None
@@ -163,6 +162,24 @@ class ClusterObserver:
                 if any(removal in context for removal in self._removals.get(dot, ())):
                     text = f"node {replica.node_id} has the entry {dot} of {key!r}, and the dot of its removal"
                     self.fail("deleted data", text, replica.node_id)
+
+    def check_discarded_tally(self, replica: ObservedReplica, key: bytes, dot: Dot, tally: Tally) -> None:
+        """Check that the writer of a tally is fenced, and that the members have merged its reset and all its writes."""
+        owners = replica.replicas_of(object_slot(key))
+        for node, incarnation in replica.incarnations().items():
+            member = self.replicas.get(node)
+            if member is None or member.directory is not self.history.directories.get(incarnation):
+                continue
+            theirs = decode_entries(member.table.get(key)).get(dot)
+            if member.table.replica_id == dot[0]:
+                obstacle = "writes under that ID"
+            elif isinstance(theirs, Tally) and (theirs != tally if node in owners else tally.merge(theirs) != tally):
+                obstacle = f"has {theirs}"
+            else:
+                continue
+            text = f"node {replica.node_id} discarded {tally} with the dot {dot}, although node {node} {obstacle}"
+            self.fail("deleted data", text, replica.node_id)
+        self.world.coverage["tallies of fenced writers discarded"] += 1
 
     def _check_snapshot(self, replica: ObservedReplica) -> None:
         """Check that a snapshot would recreate the table. Few of the real ones are ever loaded."""
@@ -231,11 +248,10 @@ class ClusterObserver:
                 yield from self._leftovers(member, key, state)
 
     def _leftovers(self, member: ObservedReplica, key: bytes, state: bytes) -> Iterator[str]:
-        """Yield the metadata of an object that should have been freed. That of lost writers stays."""
+        """Yield the metadata of an object that should have been freed. A lost writer's extra contexts stay."""
         table, name = member.table, parse_object_key(key).key
         for dot, entry in decode_entries(state).items():
-            is_needless = isinstance(entry, Tally) and entry.is_reset() and dot[0] not in self.abandoned_ids
-            if is_needless and not self.history.may_have_lost({dot[0]}, name):
+            if isinstance(entry, Tally) and entry.is_reset():
                 yield f"node {member.node_id} has not removed the reset tally {dot} of {name}"
         if (extra := table.extra_contexts.get(key)) is not None:
             if table.contexts.at(object_slot(key)).covers(extra) or not self.history.may_have_lost(
@@ -276,6 +292,8 @@ class ObservedReplica:
         """The keys and new marks of the local writes that are not durable yet."""
         self._cleared_notes: set[str] = set()
         """The boards whose running batch has cleared the register, so that a later write in it observes nothing."""
+        self._marks: dict[bytes, tuple[int, int]] = {}
+        """For each object, the marks that it has, and all that it has had since this node last dropped its slot."""
         self._delayed: dict[tuple[NodeId, bytes], None] = {}
         behavior = ProcessBehavior(0.002, 0.002, has_true_time=False, on_report=self._on_execution)
         worker = simulated_worker(_load_code(), behavior)
@@ -327,7 +345,7 @@ class ObservedReplica:
         self._observer.note_placement(placement, now_s)
         is_disk_slow = disk.sync_s != SYNC_LATENCY_S or disk.hung_until_s > 0
         is_disk_faulty = is_disk_slow or disk.capacity_bytes is not None or disk.failing_syncs
-        is_serving = host.is_open and not host.is_leaving() and not host.local_log.is_full()
+        is_serving = host.is_open and not (host.is_leaving() or host.exclusion_reason() or host.local_log.is_full())
         if is_disk_faulty or placement != self._placement or not is_serving:
             self._impaired_s = now_s
         self._placement = placement
@@ -410,6 +428,9 @@ class ObservedReplica:
             self._coverage["local log full"] += 1
         return is_full
 
+    def has_space_for(self, size_bytes: int) -> bool:
+        return self._host.local_log.has_space_for(size_bytes)
+
     def append(self, record: bytes) -> None:
         self._host.local_log.append(record)
         self._on_start()
@@ -421,7 +442,6 @@ class ObservedReplica:
             self._on_update(Update((ObjectDelta(decoded.key, decoded.changed, decoded.context),)))
             self._coverage["patches logged"] += 1
         elif isinstance(decoded, SetIdentity) and not decoded.replica_id:
-            self._observer.abandoned_ids.update(self.directory.replica_ids)
             self._coverage["replica IDs abandoned"] += 1
         elif isinstance(decoded, SetIdentity) and decoded.replica_id not in self.directory.replica_ids:
             self._coverage["replica IDs renewed"] += bool(self.directory.replica_ids)
@@ -431,6 +451,7 @@ class ObservedReplica:
             self._observer.check_handoff(self, slots, SlotContexts(self._contexts).ranges(slots.start, slots.stop))
             self.directory.handoffs.append((now_s, slots))
             self._observer.history.disturbances_s.append(now_s)
+            self._marks = {key: marks for key, marks in self._marks.items() if object_slot(key) not in slots}
             self._coverage["handoffs"] += 1
         self._last_dot = self.table.last_dot
         if self._host.shard_map().version:
@@ -442,6 +463,8 @@ class ObservedReplica:
     def _on_update(self, update: Update) -> None:
         old_state, self._old_state = self._old_state, NO_ENTRIES
         self._coverage["extra contexts"] += any(delta.key in self.table.extra_contexts for delta in update.objects)
+        for delta in update.objects:
+            self._check_returned_marks(delta.key)
         if self.table.last_dot == self._last_dot:  # It came from another node.
             for delta in update.objects:
                 self._observer.check_dots(self.node_id, delta.key, delta.state, is_durable=False)
@@ -451,6 +474,7 @@ class ObservedReplica:
         delta = update.objects[0]
         key, before = parse_object_key(delta.key).key, marks_of(decode_entries(old_state).values())
         after = marks_of(decode_entries(self.table.get(delta.key)).values())
+        self._check_discarded_tallies(delta.key, old_state)
         if key in self._cleared_notes:
             self._cleared_notes.remove(key)
         else:
@@ -462,6 +486,21 @@ class ObservedReplica:
         for request in self._observer.history.boards[key].requests if before and not after else ():
             if request.place == ALL_PLACES and request.outcome is Outcome.UNKNOWN:
                 request.executions.append(self._execution(key, Receipt(View(before), 0)))
+
+    def _check_returned_marks(self, key: bytes) -> None:
+        marks, (previous, seen) = marks_of(decode_entries(self.table.get(key)).values()), self._marks.get(key, (0, 0))
+        if returned := marks & seen & ~previous:
+            text = f"the marks {returned:#b} of {key!r} have returned to node {self.node_id}, which had deleted them"
+            self._observer.fail("deleted data", text, self.node_id)
+        self._marks[key] = marks, seen | marks
+
+    def _check_discarded_tallies(self, key: bytes, old_state: bytes) -> None:
+        """Check the tallies that a local write has removed, other than this node's own and those of sealed IDs."""
+        entries, context = decode_entries(self.table.get(key)), self.table.context_of(key)
+        for dot, old in decode_entries(old_state).items():
+            is_final = dot[0] == self.table.replica_id or context.prefix_of(dot[0]) == SEALED
+            if isinstance(old, Tally) and dot not in entries and not is_final:
+                self._observer.check_discarded_tally(self, key, dot, old)
 
     def _check_timestamps(self, delta: ObjectDelta, old_state: bytes) -> None:
         written = [entry.timestamp for entry in decode_entries(delta.state).values() if isinstance(entry, Assignment)]

@@ -63,6 +63,7 @@ EVENTUAL: Final = SimulatedService(
         *("boards deleted", "boards listed", "unknown outcomes", "problem unavailable", "overlapping quorums"),
         *("concurrent register writes", "requests on isolated replicas", "anti-entropy repairs", "read repairs"),
         *("extra contexts", "calls run again", "local log full", "transactions completed"),
+        *("patches logged", "tallies of fenced writers discarded"),
     ),
     sharded_coverage=(
         *("slot moves", "shards dropped", "handoffs", "replica IDs renewed", "requests forwarded"),

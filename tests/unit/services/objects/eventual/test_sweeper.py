@@ -1,0 +1,49 @@
+"""Tests that deleted counters free their space once nothing can revive them, and that removals are never refused."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
+from quorate.services.objects.eventual.requests import Replicas
+from tests.support.eventual_cluster import EventualCluster, fail_pull
+
+
+def wipe(cluster: EventualCluster, node: int) -> None:
+    cluster.nodes.kill(node)
+    cluster.nodes.wipe(node)
+    cluster.heal()
+    cluster.restart(node)
+
+
+def test_reset_of_a_wiped_writer_is_discarded_only_after_its_surviving_increments_have_spread() -> None:
+    cluster = EventualCluster()
+    cluster.write(2, "ann", "view", replicas=Replicas.ALL)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AntiEntropy, "_start_pulls", lambda self: None)
+        patch.setattr(AntiEntropy, "pull", fail_pull)
+        cluster.isolate(0)
+        cluster.write(2, "ann", "view", replicas=Replicas.QUORUM)
+        cluster.write(0, "ann", "DELETE")
+        cluster.sleep(0.1)
+        wipe(cluster, 2)
+        cluster.sleep(5)
+        assert cluster.table(0).reset_keys, "node 1 has an increment that the deletion has not seen"
+    cluster.converge()
+    assert cluster.read(0, "ann")["views"] == 1
+    cluster.nodes.kill(1)
+    cluster.write(0, "ann", "DELETE")
+    cluster.sleep(5)
+    assert cluster.table(0).reset_keys, "node 1 has not merged the reset"
+    cluster.restart(1)
+    cluster.wait_until(lambda: not any(cluster.table(node).used_bytes for node in range(3)))
+
+
+def test_reset_that_enlarges_the_state_is_accepted_beyond_the_quota() -> None:
+    cluster = EventualCluster(quota_bytes=5_000)
+    cluster.write(2, "lunch", "vote", type_name="poll", first=0, count=200, n=1 << 40, replicas=Replicas.ALL)
+    cluster.nodes.kill(2)
+    assert cluster.call(0, "lunch", "vote", type_name="poll", first=999).problem is not None
+    used_bytes = cluster.table(0).used_bytes
+    cluster.write(0, "lunch", "drop", type_name="poll", number=7)
+    assert cluster.table(0).used_bytes > used_bytes
