@@ -889,7 +889,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         discovered_founders={8: "s9"},
         addresses={10: "s11"},
         voters=[12],
-        recovered_from="s13",
+        recovered_from="s13", exclusion="s15",
         protocol="s14",
     ),
     metadata._FormatHeader(format=1),

@@ -559,7 +559,8 @@ class Node:
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
                 self._forget_recovered_members()
-                self._admission.review_exclusion()
+                if not self.failed.done():
+                    self._admission.review_exclusion()
                 self.peer_status.update_links()
                 self.peer_status.send_bootstrap_peers()
             if self._reconciler is None:

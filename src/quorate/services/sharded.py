@@ -65,7 +65,7 @@ class LocalLog(Protocol):
         ...
 
     def has_space_for(self, size_bytes: int) -> bool:
-        """Return whether the log, even if it is full, can take a record of this size that removes data."""
+        """Return whether the log, even if it is full, can take a record of this size that adds no data."""
         ...
 
 

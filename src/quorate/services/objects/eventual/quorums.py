@@ -119,9 +119,11 @@ class Quorums:
         return view if self._host.node_id in view.voters and history.is_settled_in(view) else None
 
     def is_new_replica(self, slot: int) -> bool:
-        """Return whether this node has yet to receive the first complete copy of a slot."""
-        settled = self._table.views.at(slot).settled
-        return settled is None or self._host.node_id not in settled
+        """Return whether this node has yet to receive a complete copy of a slot since it became a replica."""
+        history, node_id = self._table.views.at(slot), self._host.node_id
+        if history.settled is None or node_id not in history.settled:
+            return True
+        return bool(history.later) and any(node_id not in view for view in history.later)
 
     def _count(self, slot: int, level: Replicas, votes: Votes) -> int:
         """Return how many of the responses, and this node itself, count in this node's current view."""

@@ -69,6 +69,13 @@ class Writer:
         self._host.local_log.append(data)
         return data
 
+    def try_log(self, record: Record) -> bool:
+        """Log a record that adds no data, if it fits. Removals on a full disk may need it to reach a quorum."""
+        has_space = self._host.local_log.has_space_for(len(encode_record(record)))
+        if has_space:
+            self.log(record)
+        return has_space
+
     # --- changes from other nodes ------------------------------------------------------------
 
     def merge(self, objects: list[ObjectDelta]) -> bool:

@@ -186,10 +186,8 @@ class AntiEntropy:
         return is_merged
 
     def _adopt(self, update: Update) -> None:
-        if not self._table.contexts.covers(update.contexts):
-            if self._host.local_log.is_full():
-                raise PullError("this node's disk is full or too slow")
-            self._writer.log(update)
+        if not self._table.contexts.covers(update.contexts) and not self._writer.try_log(update):
+            raise PullError("this node's disk is full or too slow")
 
     async def export(
         self, excluded: Collection[NodeId], skipped: set[NodeId], optional_shards: Collection[int]

@@ -81,10 +81,9 @@ class CatchUp:
         self._wake.set()
 
     def log_views(self) -> None:
-        """Append the current views to the histories, unless the log is full, and start to settle them."""
-        if self._is_logged or self._host.local_log.is_full():
+        """Append the current views to the histories, unless the log has no room, and start to settle them."""
+        if self._is_logged:
             return
-        self._is_logged = True
         changed = [
             history.with_view(slots.view)
             for slots in self._placement.ranges
@@ -92,8 +91,7 @@ class CatchUp:
             for history in self._table.views.ranges(slots.start, slots.end)
             if not history.ends_with(slots.view)
         ]
-        if changed:
-            self._writer.log(SetViews(changed))
+        self._is_logged = not changed or self._writer.try_log(SetViews(changed))
         if not self._is_running and self._unsettled():
             self._is_running = True
             self._tasks.spawn(self._run())
@@ -172,8 +170,7 @@ class CatchUp:
             for history in self._table.views.ranges(ours.start, ours.end)
             if history.later is ours.later
         ]
-        if settled and not self._host.local_log.is_full():
-            self._writer.log(SetViews(settled))
+        if settled and self._writer.try_log(SetViews(settled)):
             self._first_attempts_ms.pop(ours.start, None)
             self._wake.set()
 
