@@ -233,7 +233,7 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     shard["frontend"] |= {"cross_shard_transactions": 2, "recovered_transactions": 1}
     shard["store"]["dead_letters"] = shard["frontend"]["failed_tasks"] = 1
     router = router_status(map_version=1, shards={"0": 3}, remaining_slots=0)
-    eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]
+    eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots", "catch_up_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
     router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
     quotas = {"objects": {"used_bytes": 1, "limit_bytes": 2, "own_limit_bytes": 3}}
