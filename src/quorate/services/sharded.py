@@ -106,7 +106,7 @@ class RouterHost(Protocol):
         ...
 
     def voters(self, shard: ShardId) -> Sequence[NodeId]:
-        """Return the `replicas` that vote. The others are learners, or are being added to the shard."""
+        """Return the `replicas` that are neither learners nor being added, or all of them if that leaves none."""
         ...
 
     def incarnations(self) -> Mapping[NodeId, str]:

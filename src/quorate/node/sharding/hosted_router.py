@@ -205,7 +205,8 @@ class HostedRouter:
 
     def voters(self, shard: ShardId) -> Sequence[NodeId]:
         voters, incoming = self._environment.voters(), self._incoming.get(shard, ())
-        return [node for node in self.replicas(shard) if node in voters and node not in incoming]
+        replicas = self.replicas(shard)
+        return [node for node in replicas if node in voters and node not in incoming] or replicas
 
     def incarnations(self) -> Mapping[NodeId, str]:
         return self._environment.incarnations()
