@@ -155,7 +155,8 @@ class Object(KeyedBase):
     def upgrade(cls, state: dict[str, Any], version: int) -> None:
         """Migrate the fields written by an older version of the class, by changing `state` in place.
 
-        This hook is called when such an object is loaded. The default implementation changes nothing.
+        This hook is called whenever such an object is loaded, so it must not use the time or random values. It does not
+        see the arguments of pending tasks. The default implementation changes nothing.
 
         Args:
             state: The stored fields as plain values, as in JSON. Dataclasses and all kinds of dict are dicts, tuples
