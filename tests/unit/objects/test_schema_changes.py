@@ -13,6 +13,7 @@ from quorate.objects.protocol.schema_parts import SchemaPart
 from tests.support.objects.releases import load_source, refusal
 
 SOURCE = """
+import typing
 class Reason(enum.Enum):
     LATE = "late"
 class Address(pydantic.BaseModel):
@@ -32,6 +33,7 @@ class Order(quorate.Object):
         return 1
     def _refund(self, refund: Refund, extra: Extra) -> None: ...
     def _helper(self, untyped): ...
+    def _other_helper(self, a: typing.Callable[[int], str], b: list[typing.Annotated[int, []]], c: type[Item]): ...
 @quorate.transaction
 async def _settle(t: quorate.Transaction, day: int) -> None: ...
 """
@@ -62,7 +64,7 @@ async def _settle(t: quorate.Transaction, day: int) -> None: ...
         ("express: bool = False", "express: bool", ""),
         ('"late"', '"late"\n    LOST = "lost"', ""),
         ("-> int", "-> str", ""),
-        ("_helper", "_other", ""),
+        ("def _helper", "def _renamed", ""),
     ],
 )
 def test_changes_that_affect_tasks(old: str, new: str, message: str) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import enum
+import inspect
+import textwrap
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -27,7 +30,7 @@ from quorate.common.serialization.models import input_path, is_model, stored_typ
 from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, field_hints
 from quorate.common.serialization.struct_codecs import fields_of
 
-VARYING_CALLS: Final = frozenset(
+_VARYING_CALLS: Final = frozenset(
     {
         *("now", "utcnow", "today", "time", "time_ns", "monotonic", "perf_counter", "strftime"),
         *("uuid1", "uuid4", "uuid6", "uuid7", "urandom", "token_bytes", "token_hex", "token_urlsafe"),
@@ -57,11 +60,36 @@ def declared_field(name: str, hint: Any, default: Any) -> DeclaredField:
     return DeclaredField(name, hint, name, Presence.CONSTANT_DEFAULT, lambda: default)
 
 
+def mark_computed_defaults(cls: type, fields: list[DeclaredField]) -> list[DeclaredField]:
+    """Mark defaults such as `created: datetime = datetime.now()` as varying, if the source of the class is known."""
+    if all(field.make_default is None for field in fields):
+        return fields
+    try:
+        [definition] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
+    except (OSError, TypeError, SyntaxError, ValueError):
+        return fields
+    varying = {
+        ast.unparse(statement.target)
+        for statement in getattr(definition, "body", ())
+        if isinstance(statement, ast.AnnAssign) and statement.value is not None
+        for call in ast.walk(statement.value)
+        if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
+        if ast.unparse(call.func).rpartition(".")[2] in _VARYING_CALLS
+    }
+    return [
+        dataclasses.replace(field, presence=Presence.VARYING_DEFAULT)
+        if field.name in varying and field.make_default
+        else field
+        for field in fields
+    ]
+
+
 class LayoutBuilder:
     """Builds the layout of some fields as this package encodes them in MessagePack."""
 
     def __init__(self, name: str, fields: Iterable[DeclaredField]) -> None:
         self._records: dict[str, Record] = {}
+        self._record_classes: set[type] = set()
         self._codecs = CodecBuilder()
         self.record_names: dict[Any, str] = {}
         """Maps the annotation of each nested record to its name in the layout."""
@@ -116,7 +144,7 @@ class LayoutBuilder:
         cls = origin or hint
         if not isinstance(cls, type) or cls is NoneType:
             return Type("None" if cls in (None, NoneType) else "..." if cls is ... else getattr(cls, "__name__", "?"))
-        if hint in self.record_names:
+        if cls in self._record_classes and hint in self.record_names:  # other annotations may be unhashable
             return Type(self.record_names[hint])
         plain = Type(cls.__qualname__, tuple(map(self._describe, args)))
         fields = [] if issubclass(cls, enum.Enum) else self._declared_fields(cls, hint)
@@ -125,6 +153,7 @@ class LayoutBuilder:
     def _add_record(self, name: str, cls: type, hint: Any, fields: list[DeclaredField]) -> str:
         if name in self._records:
             name = f"{cls.__module__}.{name}"
+        self._record_classes.add(cls)
         self.record_names[hint] = name
         self._records[name] = Record()  # the fields may refer to this record
         if issubclass(cls, enum.Enum):
@@ -174,7 +203,7 @@ class LayoutBuilder:
             else:
                 default = dataclasses.MISSING if field.default is msgspec.NODEFAULT else field.default
                 fields.append(dataclasses.replace(declared_field(field.name, hints[field.name], default), key=key))
-        return fields
+        return mark_computed_defaults(cls, fields)
 
 
 class JsonLayoutBuilder(LayoutBuilder):
@@ -255,13 +284,13 @@ def _may_vary(factory: Any, visited: set[int]) -> bool:
         return _may_vary(getattr(field_info, "default_factory", factory.func), visited)
     if isinstance(factory, type):
         return _has_fields(factory) and any(_may_vary(_factory_of(field), visited) for field in fields_of(factory))
-    if getattr(factory, "__name__", "") in VARYING_CALLS:
+    if getattr(factory, "__name__", "") in _VARYING_CALLS:
         return True
     if not isinstance(factory, FunctionType):
         return False
     names = {*_names_in(factory.__code__)}
     called = [factory.__globals__.get(name) for name in names]
-    return not names.isdisjoint(VARYING_CALLS) or any(_may_vary(other, visited) for other in called if callable(other))
+    return not names.isdisjoint(_VARYING_CALLS) or any(_may_vary(other, visited) for other in called if callable(other))
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

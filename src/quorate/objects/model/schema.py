@@ -6,26 +6,24 @@ schema a stored value needs.
 
 from __future__ import annotations
 
-import ast
 import dataclasses
 import hashlib
 import inspect
 import json
 import re
-import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
 
-from quorate.common.serialization.layout import ROOT, Change, Comparison, Difference, Field, Layout, Presence
+from quorate.common.serialization.layout import ROOT, Change, Comparison, Difference, Field, Layout
 from quorate.common.serialization.layout_builder import (
-    VARYING_CALLS,
     DeclaredField,
     JsonLayoutBuilder,
     LayoutBuilder,
     declared_field,
+    mark_computed_defaults,
 )
 from quorate.objects.model.base import ObjectBase
 from quorate.objects.model.deferred_calls import build_path
@@ -131,29 +129,11 @@ def describe_state(object_type: ObjectType[Any]) -> LayoutBuilder:
 
 
 def _state_fields(object_type: ObjectType[Any]) -> list[DeclaredField]:
-    varying = _fields_computed_at_import(object_type.cls) if any(object_type.defaults.values()) else set()
-    return [
-        DeclaredField(name, hint, name, Presence.VARYING_DEFAULT)
-        if name in varying
-        else declared_field(name, hint, object_type.defaults.get(name, dataclasses.MISSING))
-        for name, hint in object_type.hints.items()
+    defaults = object_type.defaults
+    fields = [
+        declared_field(name, hint, defaults.get(name, dataclasses.MISSING)) for name, hint in object_type.hints.items()
     ]
-
-
-def _fields_computed_at_import(cls: type) -> set[str]:
-    """Return the fields whose default is written like `created: datetime = datetime.now()`, if the source is known."""
-    try:
-        [definition] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
-    except (OSError, TypeError, SyntaxError, ValueError):
-        return set()
-    return {
-        ast.unparse(statement.target)
-        for statement in getattr(definition, "body", ())
-        if isinstance(statement, ast.AnnAssign) and statement.value is not None
-        for call in ast.walk(statement.value)
-        if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
-        if ast.unparse(call.func).rpartition(".")[2] in VARYING_CALLS
-    }
+    return mark_computed_defaults(object_type.cls, fields)
 
 
 class _CallLayoutBuilder(JsonLayoutBuilder):
