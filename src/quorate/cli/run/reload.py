@@ -21,6 +21,7 @@ from subprocess import DEVNULL
 
 from quorate.cli.common.errors import CliError
 from quorate.cli.run.local_cluster import print_line
+from quorate.objects.protocol.code_location import locate_code
 
 POLL_INTERVAL_MS = 500
 """The files are also compared at this interval, because some file systems send no events."""
@@ -33,7 +34,8 @@ class CodeWatcher:
         """Raises `CliError` if watchfiles is not installed."""
         if importlib.util.find_spec("watchfiles") is None:
             raise CliError("--reload needs watchfiles: pip install 'quorate-cluster[reload]'")
-        self._file = file.absolute()
+        self._code = file.absolute()
+        self._file = locate_code(self._code).file
         self._files = {self._file}
         self._has_error = False
         self._versions: dict[Path, tuple[int, int, int]] = {}
@@ -104,7 +106,7 @@ class CodeWatcher:
 
     async def _load(self) -> tuple[list[Path], str]:
         """Return the files that the code needs, and the error or an empty string."""
-        command = (sys.executable, "-P", "-m", "quorate.objects.worker.user_files", str(self._file))
+        command = (sys.executable, "-P", "-m", "quorate.objects.worker.user_files", str(self._code))
         # A pipe would stay open for as long as any process that the code has started.
         with tempfile.TemporaryFile() as output:
             process = await asyncio.create_subprocess_exec(

@@ -59,6 +59,7 @@ from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, incompatible_changes, parse_schema
+from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
 from quorate.services import registry
@@ -74,6 +75,7 @@ LOAD_WARNING_DELAY_S = 10
 EPILOG = """\b
 Examples:
   quorate serve shop.py                      three local nodes on ports 8000-8002, with data in ./shop-data
+  quorate serve shop.app                     import a module by name, or use its path: shop/app.py
   quorate serve shop.py --port 8100          use other ports
   quorate serve shop.py --nodes 6 --shards 16
                                              divide the objects over six nodes
@@ -91,7 +93,7 @@ See docs/guides/objects.md for how to write FILE.
 
 
 @click.command(epilog=EPILOG)
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=click.Path(path_type=Path))
 @click.option(
     "--config", type=click.Path(path_type=Path), metavar="FILE", help="Run a single node with this configuration file."
 )
@@ -148,7 +150,11 @@ def serve(
     overrides: tuple[str, ...],
     stop_with_fd: int | None,
 ) -> None:
-    """Serve the classes in FILE as replicated objects."""
+    """Serve the classes in FILE as replicated objects.
+
+    FILE is a Python file, which may be inside a package, or the name of a module in the current directory or in an
+    installed package.
+    """
     settings = parse_settings(overrides)
     if "objects.code" in settings:
         raise click.BadParameter("objects.code cannot be set here, because FILE names the code", param_hint="--set")
@@ -159,11 +165,12 @@ def serve(
         run_and_exit(_load_single_node_config(file, config, node_variables(stop_with_fd), settings))
 
     settings = _local_cluster_settings(file, cors_origin, settings)
+    location = locate_code(file.absolute())
     watcher = CodeWatcher(file) if reload else None
-    if watcher is not None and file.exists():
+    if watcher is not None and location.file.is_file():
         asyncio.run(watcher.wait_for_new_code())
     schema = _load_schema(file)
-    data = data or Path(f"{file.stem}-data")
+    data = data or Path(f"{location.path.name}-data")
     ports = resolve_ports({"objects": port}, port, peer_port, admin_port)
     # Check the settings first, so that a mistake in them does not leave the data deleted by --fresh.
     build_node_config(data, ClusterMetadata("check", 1, "raft", SERVICES), ports, 0, settings)

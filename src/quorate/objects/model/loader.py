@@ -1,14 +1,18 @@
-"""Imports a user's Python file and collects the object classes and transactions that it defines."""
+"""Imports a user's Python file or module, and collects the object classes and transactions that it defines."""
 
 from __future__ import annotations
 
+import ast
 import hashlib
-import importlib.util
+import importlib.abc
 import inspect
 import sys
 import traceback
 from collections.abc import Iterable
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_file_location
 from pathlib import Path
+from types import ModuleType
 from typing import Any, cast
 
 from quorate.objects.model.base import ObjectBase, is_transaction, public_base
@@ -16,6 +20,7 @@ from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
 from quorate.objects.model.schema import describe_code
+from quorate.objects.protocol.code_location import CodeLocation, locate_code
 from quorate.objects.protocol.messages import Catalogue
 
 
@@ -71,58 +76,134 @@ class UserCode:
             )
 
 
-def load(file: Path, source: bytes | None = None) -> UserCode:
-    """Execute a file as a module, and return its classes and transactions.
+def load(code: Path, source: bytes | None = None) -> UserCode:
+    """Import a module, and return its classes and transactions.
 
     Args:
-        file: The path of the Python file.
+        code: The path of a Python file, or a module name in a directory (see `code_location`).
         source: Source code to use instead of the file's current content.
 
     Raises:
         LoadError: The file is unreadable, raises an exception, or has an invalid definition or no object class.
     """
-    name = file.stem
-    if name in sys.stdlib_module_names or name == "quorate":
-        raise LoadError(f"{file} would shadow the module {name}: rename the file")
-    sys.path.insert(0, str(file.parent))  # as if the file were run as a script
+    location = locate_code(code.absolute())
+    file = location.file
+    if file.suffix != ".py":
+        raise LoadError(_describe_missing_module(file))
     try:
         source = file.read_bytes() if source is None else source
-        spec = importlib.util.spec_from_file_location(name, file)
-        if spec is None or spec.loader is None:
-            raise LoadError(f"{file} is not a Python file: its name must end with .py")
-        module = importlib.util.module_from_spec(spec)
-        sys.modules[name] = module
-        exec(compile(source, str(file), "exec", dont_inherit=True), vars(module))
-        code = UserCode(vars(module).values(), source + _imported_sources(file), name)
     except OSError as error:
         raise LoadError(f"{file} cannot be read: {error.strerror}") from error
+    root = file.parent
+    try:
+        root = _find_root(location, source)
+        names = location.path.relative_to(root).parts
+        if names[0] in sys.stdlib_module_names or names == ("quorate",):
+            raise LoadError(f"{root / names[0] if names[1:] else file} would shadow the module {names[0]}: rename it")
+        sys.path.insert(0, str(root))
+        if location.root is None and file.parent != root:
+            sys.path.append(str(file.parent))  # A file can import its neighbors like a script, even in a package.
+        module = _import(".".join([name.replace(".", "_") for name in names]), file, source)
+        user_code = UserCode(vars(module).values(), source + _imported_sources(file, root), names[-1])
     except LoadError:
         raise
     except BaseException as error:  # user code may raise anything, including SystemExit
-        raise LoadError(_describe_error(file, error)) from error
-    if not code.object_types:
+        raise LoadError(_describe_error(file, root, error)) from error
+    if not user_code.object_types:
         raise LoadError(f"{file} defines no subclass of quorate.Object or quorate.EventualObject")
-    return code
+    return user_code
 
 
-def _imported_sources(file: Path) -> bytes:
-    """Return the source of the imported user modules in or below the file's directory.
+def _describe_missing_module(code: Path) -> str:
+    if code.is_file():
+        return f"{code} is not a Python file: its name must end with .py"
+    if ":" in code.name:
+        return f"{code.name}: all classes of a module are served, so give only its name: {code.name.partition(':')[0]}"
+    return (
+        f"there is no module {code.name} in {code.parent} or among the installed packages: give a module name such as "
+        "shop.app, or a file such as shop/app.py"
+    )
 
-    These modules may differ between nodes.
-    """
+
+def _find_root(location: CodeLocation, source: bytes) -> Path:
+    """Return the directory from which the module is imported, which contains its top-level package."""
+    root = location.root or location.path.parent
+    # A namespace package has no `__init__.py`, so only the file's imports show that it is in one.
+    for statement in ast.walk(ast.parse(source, str(location.file))):
+        if (package := _imported_parent(statement, location.file, root)) is not None and root.is_relative_to(package):
+            root = package.parent
+    while location.root is None and (root / "__init__.py").is_file() and _is_package_name(root.name):
+        root = root.parent
+    return root
+
+
+def _imported_parent(statement: ast.AST, file: Path, root: Path) -> Path | None:
+    """Return the directory above `file` that an import statement treats as a package, if any."""
+    if isinstance(statement, ast.ImportFrom) and statement.level:
+        return file.parents[min(statement.level, len(file.parents)) - 1]
+    if isinstance(statement, ast.Import | ast.ImportFrom):
+        prefix = f"{statement.module}." if isinstance(statement, ast.ImportFrom) else ""
+        for package, *names in [(prefix + alias.name).split(".") for alias in statement.names]:
+            parent = next((parent for parent in file.parents if parent.name == package), None)
+            if parent and names and not _has_module(root, package) and _has_module(parent, names[0]):
+                return parent
+    return None
+
+
+def _has_module(directory: Path, name: str) -> bool:
+    return (directory / name).is_dir() or (directory / f"{name}.py").is_file()
+
+
+def _is_package_name(name: str) -> bool:
+    return name.isidentifier() and name not in sys.stdlib_module_names
+
+
+class _SourceImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Imports one module from given source code, even if it is its package that imports it first."""
+
+    def __init__(self, name: str, file: Path, source: bytes) -> None:
+        self._name = name
+        self._file = file
+        self._source = source
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if fullname != self._name:
+            return None
+        locations = [str(self._file.parent)] if self._file.name == "__init__.py" else None
+        return spec_from_file_location(fullname, self._file, loader=self, submodule_search_locations=locations)
+
+    def exec_module(self, module: ModuleType) -> None:
+        exec(compile(self._source, str(self._file), "exec", dont_inherit=True), vars(module))
+
+
+def _import(name: str, file: Path, source: bytes) -> ModuleType:
+    importer = _SourceImporter(name, file, source)
+    sys.modules.pop(name, None)
+    sys.meta_path.insert(0, importer)
+    try:
+        return importlib.import_module(name)
+    finally:
+        sys.meta_path.remove(importer)
+
+
+def _imported_sources(file: Path, root: Path) -> bytes:
+    """Return the source of the other imported user modules in or below `root`, which may differ between nodes."""
     files = {getattr(module, "__file__", None) or "" for module in [*sys.modules.values()]}
     user_files = [
         Path(path) for path in sorted(files) if path.endswith(".py") and is_user_file(path) and path != str(file)
     ]
-    return b"".join([path.read_bytes() for path in user_files if path.is_relative_to(file.parent) and path.exists()])
+    return b"".join([path.read_bytes() for path in user_files if path.is_relative_to(root) and path.exists()])
 
 
-def _describe_error(file: Path, error: BaseException) -> str:
-    """Format a load error with the location of the innermost frame in the file's directory."""
+def _describe_error(file: Path, root: Path, error: BaseException) -> str:
+    """Format a load error with the location of the innermost frame in the user's code below `root`."""
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}:{error.lineno}: {error.msg}"
     user_frames = [
-        frame for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename).parent == file.parent
+        frame
+        for frame in traceback.extract_tb(error.__traceback__)
+        if Path(frame.filename).parent == file.parent
+        or (Path(frame.filename).is_relative_to(root) and is_user_file(frame.filename))
     ]
     location = f"{user_frames[-1].filename}:{user_frames[-1].lineno}" if user_frames else str(file)
     prefix = "" if type(error) is TypeError and not user_frames else f"{type(error).__name__}: "

@@ -20,7 +20,10 @@ class ObjectsConfig(ServiceConfig):
     """The `[objects]` section: the user's object code and its resource limits. Use the same values on every node."""
 
     code: Path | None = path_setting("Python file", required="specify the Python file that defines the object classes")
-    """The path of the Python file that defines the object classes. The service cannot run without it."""
+    """The path of the Python file that defines or imports the object classes, or a module name such as `shop.app`. A
+    module is looked up next to the configuration file, in the current directory, and among the installed packages. The
+    service cannot run without this setting.
+    """
     token_file: Path | None = path_setting("file with one token per line")
     """The path of a file of bearer tokens, with `TOKEN` or `NAME TOKEN` on each line. If set, callers must present one
     of the tokens. If unset, any client that can connect may call objects. Methods see NAME as `self.caller`.

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.common.runtime.log_config import LogConfig
+from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
     BatchResult,
     CallBatch,
@@ -71,7 +72,7 @@ class WorkerOptions:
         It is cached so that edits take effect only when the node restarts. Otherwise, a restarted worker could load
         different classes than the other workers, and their fields would not match.
         """
-        return self.code.read_bytes()
+        return locate_code(self.code).file.read_bytes()
 
 
 class ChildProcess(Protocol):
