@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -24,6 +25,7 @@ import pytest
 
 import quorate
 from quorate.common.security.ca import CertificateAuthority
+from quorate.objects.worker.outbound import MAX_POSTS_PER_HOST, POST_TIMEOUT_S
 from tests.support.e2e.cluster import PortReservation, eventually
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.up_command import NODES, UpCommand
@@ -196,6 +198,62 @@ def test_reload_follows_imports_keeps_data_and_survives_errors(serve: UpCommand,
     with urllib.request.urlopen(urllib.request.Request(url, None, preflight, method="OPTIONS")) as response:
         assert response.headers["access-control-allow-origin"] == preflight["origin"]
     assert serve.stop(signal.SIGINT) == 0
+
+
+HOOK_CODE = """
+import quorate
+
+class Hook(quorate.Object):
+    def send(self, urls: list[str]) -> None:
+        for url in urls:
+            self.later().post(url, {})
+"""
+
+
+def test_receivers_that_hang_do_not_delay_another_host(serve: UpCommand, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(HOOK_CODE)
+    serve.start("--nodes", "1", "--shards", "8", "--set", "timing.election_timeout_ms=3000")
+    serve.wait_until_ready()
+    with ExitStack() as stack:
+        healthy, *hanging = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(11)]
+
+        def send(key: int, servers: list[socket.socket]) -> None:
+            urls = [f"http://127.0.0.1:{server.getsockname()[1]}/" for server in servers]
+            request_json(f"http://localhost:{serve.ports['objects']}/hook/{key}/send", {"urls": urls})
+
+        def accept(server: socket.socket) -> socket.socket:
+            server.settimeout(POST_TIMEOUT_S)
+            return stack.enter_context(server.accept()[0])
+
+        for key in range(24):
+            send(key, hanging * 6)
+        first, *_ = [accept(server) for server in hanging for _ in range(MAX_POSTS_PER_HOST)]
+        send(0, [healthy])
+        accept(healthy)
+        first.setblocking(False)
+        with pytest.raises(BlockingIOError):  # No attempt had to time out, which would close its connection.
+            while first.recv(1 << 16):
+                pass
+
+
+def test_module_of_a_package_is_served_and_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (package := tmp_path / "depot").mkdir()
+    (package / "__init__.py").touch()
+    (package / "app.py").write_text(RELOADED_CODE.replace("from rules", "from .rules"))
+    (package / "rules").mkdir()
+    (package / "rules/step.py").write_text("STEP = 1")
+    monkeypatch.chdir(tmp_path)
+    serve = UpCommand(tmp_path, ("serve", "depot.app"), {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
+    url = f"http://localhost:{serve.ports['objects']}/counter/a/add"
+    try:
+        serve.start("--reload", "--nodes", "1")
+        serve.wait_until_ready()
+        assert request_json(url, {}) == 1
+        (package / "rules/step.py").write_text("STEP = 20")
+        eventually(lambda: serve.output().count("Serving Counter") == 2, "the code is reloaded")
+        assert request_json(url, {}) == 21
+    finally:
+        serve.stop()
 
 
 CALLER_CODE = """

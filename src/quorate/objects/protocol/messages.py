@@ -20,6 +20,7 @@ opaque to the node. If a method raises an exception, its changes are discarded.
 
 from __future__ import annotations
 
+import re
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
@@ -81,6 +82,15 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 HIDDEN_ARGUMENTS: Final = ("quorate:arguments", "hidden")
 """A header that marks a scheduled call whose arguments contain secrets, so that task lists omit them."""
+
+
+_AUTHORITY: Final = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]*)")
+
+
+def outbound_host(url: str) -> str:
+    """Return the host and any port of an outbound request, or an empty string for a scheduled call or transaction."""
+    match = _AUTHORITY.match(url)
+    return "" if match is None else match[1].lower() or "?"
 
 
 class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -9,6 +9,7 @@ No error message contains a secret, or any part of the response, in which the se
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import socket
 import threading
@@ -16,19 +17,27 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
+from weakref import WeakValueDictionary
 
 from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import AllowList, DestinationRefused, OutboundPolicy
 from quorate.objects.model.outbound import HEADER_VALUE, MAX_HEADER_BYTES, Secret, decode_headers, host_of
-from quorate.objects.protocol.messages import OutboundRequest
+from quorate.objects.protocol.messages import OutboundRequest, outbound_host
 
 POST_TIMEOUT_S: Final = 30.0
 """The limit for a whole attempt. Only the resolver, which has its own timeouts, cannot be interrupted."""
+MAX_POSTS_PER_HOST: Final = 8
+MAX_POSTS: Final = 256
+"""The maximum number of a worker's requests in flight, to one host and in total. Each needs two threads and sockets."""
+THREAD_STACK_BYTES: Final = 256 << 10
+"""Stacks count against the worker's memory limit, which 64 requests would reach with the usual size of 8 MiB."""
+_STACK_SIZE_LOCK: Final = threading.Lock()
 
 
 class OutboundError(Exception):
@@ -46,6 +55,40 @@ def check_host(outbound: OutboundRequest) -> None:
         raise DestinationRefused(str(error)) from None
     if not AllowList(policy.allow_list).allows(host):
         raise DestinationRefused(f"the host {host} is not in {policy.allow_list_setting}")
+
+
+class OutboundSender:
+    """Sends the outbound requests of all shards on a node in threads, of which one host can occupy only a few."""
+
+    def __init__(self) -> None:
+        self._total_limit = asyncio.Semaphore(MAX_POSTS)
+        self._host_limits: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    async def post(self, outbound: OutboundRequest) -> int:
+        """Run `send_request`. The requests to one host start in order, so no shard starves another."""
+        host_limit = self._host_limits.setdefault(outbound_host(outbound.url), asyncio.Semaphore(MAX_POSTS_PER_HOST))
+        status: Future[int] = Future()
+
+        def run() -> None:
+            if status.set_running_or_notify_cancel():
+                try:
+                    status.set_result(send_request(outbound))
+                except Exception as error:
+                    status.set_exception(error)
+
+        async with host_limit, self._total_limit:
+            _start_thread(threading.Thread(target=run, name="outbound", daemon=True))
+            return await asyncio.wrap_future(status)
+
+
+def _start_thread(thread: threading.Thread) -> None:
+    """Start a thread with a small stack. The size is a setting of the process, which user code's threads share."""
+    with _STACK_SIZE_LOCK:
+        previous_bytes = threading.stack_size(THREAD_STACK_BYTES)
+        try:
+            thread.start()
+        finally:
+            threading.stack_size(previous_bytes)
 
 
 def send_request(outbound: OutboundRequest) -> int:
@@ -86,7 +129,7 @@ class _Deadline:
 
         timer = threading.Timer(self.remaining_s, interrupt)
         try:
-            timer.start()
+            _start_thread(timer)
         except RuntimeError as error:
             duplicate.close()
             raise OSError(str(error)) from None

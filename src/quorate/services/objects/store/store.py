@@ -702,7 +702,7 @@ class ObjectsStore:
             "cached_results": len(self.results.rows),
             "tasks": len(self.tasks) - len(self.tasks.index.dead_letters),
             "dead_letters": len(self.tasks.index.dead_letters),
-            "outbound_requests": self.tasks.index.count_outbound(),
+            "outbound_requests": self.tasks.index.outbound_count,
             "outbound_paused": int(self.outbound_paused),
             "prepared": len(self.prepared),
             "oldest_prepared_deadline_s": min([attempt.deadline_ms for attempt in self.prepared], default=0) // 1000,

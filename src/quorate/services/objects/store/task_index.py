@@ -18,15 +18,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import Final
-from zlib import crc32
 
 import msgspec
 
-from quorate.objects.protocol.messages import TaskSpec
+from quorate.objects.protocol.messages import TaskSpec, outbound_host
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows
 from quorate.services.objects.store.commands import (
+    TIMESTAMP_BYTES,
     Commit,
     StoredTask,
     Task,
@@ -37,9 +37,9 @@ from quorate.services.objects.store.commands import (
     time_prefix,
 )
 
-QUEUE_COUNT: Final = 17
-"""Queue 0 holds calls and transactions. Outbound requests are hashed by host into the other queues, so an unresponsive
-server delays its own requests and few others.
+CALL_QUEUE: Final = ""
+"""The queue of calls and transactions. Outbound requests have one queue for each host, which is named after it, so that
+an unresponsive server delays only its own requests.
 """
 OUTBOUND_SCHEMES: Final = ("http://", "https://")
 """The URL prefixes that identify an outbound HTTP request."""
@@ -50,11 +50,24 @@ MARKER_DELAY_MS: Final = 5_000
 class TaskIndex:
     """Finds scheduled tasks by due time within a queue, by name, or by the object that owns them."""
 
-    __slots__ = ("_by_due_time", "_by_name", "_by_owner", "dead_letters", "dormant_marker_count", "unmarked")
+    __slots__ = (
+        "_by_due_time",
+        "_by_name",
+        "_by_owner",
+        "_hosts",
+        "dead_letters",
+        "dormant_marker_count",
+        "outbound_count",
+        "unmarked",
+    )
 
     def __init__(self) -> None:
-        self._by_due_time = [SortedKeys() for _ in range(QUEUE_COUNT)]
-        """For each queue, the due time of each task followed by its id."""
+        self._by_due_time: dict[str, SortedKeys] = {}
+        """For each queue that is not empty, the due time of each task followed by its id."""
+        self._hosts = SortedKeys()
+        """For each queue of outbound requests, its earliest due time followed by its name."""
+        self.outbound_count = 0
+        """The number of pending outbound HTTP requests."""
         self._by_name: dict[bytes, bytes] = {}
         """Maps each `name_key` to the id of the task."""
         self._by_owner = SortedKeys()
@@ -69,7 +82,7 @@ class TaskIndex:
         if is_dead_letter(task):
             self.dead_letters.add(key)
         else:
-            self._by_due_time[queue_of(task)].add(due_key(task, key))
+            self._update_queue(task, key, is_added=True)
             self.dormant_marker_count += _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
@@ -82,7 +95,7 @@ class TaskIndex:
         if is_dead_letter(task):
             self.dead_letters.remove(key)
         else:
-            self._by_due_time[queue_of(task)].remove(due_key(task, key))
+            self._update_queue(task, key, is_added=False)
             self.dormant_marker_count -= _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
@@ -90,6 +103,20 @@ class TaskIndex:
             del self._by_name[name_key(task)]
             if needs_marker(task):
                 self.unmarked.remove(key)
+
+    def _update_queue(self, task: Task, key: bytes, *, is_added: bool) -> None:
+        host = outbound_host(task.spec.url)
+        if (queue := self._by_due_time.get(host)) is None:
+            queue = self._by_due_time[host] = SortedKeys()
+        elif host:
+            self._hosts.remove(_host_key(host, queue))
+        (queue.add if is_added else queue.remove)(due_key(task, key))
+        if not len(queue):
+            del self._by_due_time[host]
+        elif host:
+            self._hosts.add(_host_key(host, queue))
+        if host:
+            self.outbound_count += 1 if is_added else -1
 
     def load(self, rows: Rows) -> None:
         """Add one chunk of rows from a snapshot.
@@ -107,13 +134,19 @@ class TaskIndex:
         start = _owned_key(owner, 0)
         return [key[len(start) :] for key in self._by_owner.take(start, _owned_key(owner, revision), limit)]
 
-    def count_outbound(self) -> int:
-        """Return the number of pending outbound HTTP requests."""
-        return sum(map(len, self._by_due_time[1:]))
+    def due_hosts(self, now_ms: int, limit: int) -> list[str]:
+        """Return the queues of up to `limit` hosts for which a request is due, the oldest request first."""
+        return [key[TIMESTAMP_BYTES:].decode() for key in self._hosts.take(b"", time_prefix(now_ms + 1), limit)]
 
-    def due(self, now_ms: int, limit: int, queue: int, after: bytes) -> list[bytes]:
+    def due(self, now_ms: int, limit: int, queue: str, after: bytes) -> list[bytes]:
         """Return the keys of up to `limit` due tasks in a queue, oldest first."""
-        return [key[6:] for key in self._by_due_time[queue].take(after + b"\0", time_prefix(now_ms + 1), limit)]
+        if (keys := self._by_due_time.get(queue)) is None:
+            return []
+        return [key[TIMESTAMP_BYTES:] for key in keys.take(after + b"\0", time_prefix(now_ms + 1), limit)]
+
+
+def _host_key(host: str, queue: SortedKeys) -> bytes:
+    return queue.take(b"", None, 1)[0][:TIMESTAMP_BYTES] + host.encode()
 
 
 def is_dead_letter(task: Task) -> bool:
@@ -122,12 +155,6 @@ def is_dead_letter(task: Task) -> bool:
 
 def _has_failed_permanently(task: Task) -> bool:
     return isinstance(task, StoredTask) and task.failure is not None and task.failure.is_permanent
-
-
-def queue_of(task: Task) -> int:
-    """Return the index of the task's queue, which is 0 unless the task is an outbound request."""
-    url = task.spec.url
-    return 1 + crc32(url.split("/", 3)[2].encode()) % (QUEUE_COUNT - 1) if url.startswith(OUTBOUND_SCHEMES) else 0
 
 
 def owner_of(task: Task) -> bytes:

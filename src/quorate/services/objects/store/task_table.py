@@ -16,6 +16,7 @@ from quorate.services.objects.store.commands import (
     Task,
 )
 from quorate.services.objects.store.task_index import (
+    CALL_QUEUE,
     TaskIndex,
     creation_revision,
     due_key,
@@ -71,7 +72,7 @@ class TaskTable:
         """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
         return self.index.find_by_name(task) if task.spec.name else None
 
-    def due(self, now_ms: int, limit: int, queue: int = 0, after: bytes = b"") -> list[bytes]:
+    def due(self, now_ms: int, limit: int, queue: str = CALL_QUEUE, after: bytes = b"") -> list[bytes]:
         """Return the keys of up to `limit` due tasks in a queue, oldest first. `after` is a `due_position`."""
         return self.index.due(now_ms, limit, queue, after)
 

@@ -55,7 +55,7 @@ from quorate.services.objects.store.commands import (
     object_key,
 )
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
-from quorate.services.objects.store.task_index import OUTBOUND_SCHEMES, QUEUE_COUNT, task_slot
+from quorate.services.objects.store.task_index import CALL_QUEUE, OUTBOUND_SCHEMES, task_slot
 from quorate.services.objects.tasks.task_delivery import (
     MAX_DEFERRAL_MS,
     MIN_DEFERRAL_MS,
@@ -71,8 +71,11 @@ MAX_CONCURRENT_CALLS: Final = 64
 """The maximum number of scheduled calls and transactions in flight. It bounds the delay for client calls, however many
 tasks are due.
 """
-MAX_OUTBOUND_PER_QUEUE: Final = 6
-"""The maximum number of outbound requests in flight for each queue."""
+MAX_OUTBOUND_PER_HOST: Final = 6
+MAX_OUTBOUND: Final = 256
+"""The maximum number of a shard's outbound requests in flight, to one host and in total. The worker limits those of all
+shards (`OutboundSender`).
+"""
 STALLED_AFTER_MS: Final = 1_000
 MAX_STALLED: Final = 1_024
 """While a shard is unreachable, this many slow scheduled transactions may run in addition to `MAX_CONCURRENT_CALLS`."""
@@ -141,9 +144,9 @@ class TaskScheduler:
         self._outbound_policy: Final = outbound_policy
         self._deliveries: Final = BackgroundTasks()
         self._transaction_start_ms: dict[bytes, int] = {}
-        self._cursors: dict[int, bytes] = {}
+        self._cursors: dict[str, bytes] = {}
         """For each queue, the position up to which the due tasks could not run."""
-        self._running: dict[bytes, int] = {}
+        self._running: dict[bytes, str] = {}
         """Maps the id of each running task to its queue."""
         self._reset_count = 0
         """Identifies the leadership under which an attempt was started."""
@@ -163,11 +166,18 @@ class TaskScheduler:
         if not self._call_queues.is_leader() or not len(self._store.tasks):
             return
         now_ms, in_flight = self._group.wall_ms(), Counter(self._running.values())
-        # Queue 0 holds the calls; the others hold outbound requests.
-        for queue in range(1 if self._store.outbound_paused else QUEUE_COUNT):
-            limit = MAX_OUTBOUND_PER_QUEUE if queue else MAX_CONCURRENT_CALLS + self._count_stalled()
-            if limit > in_flight[queue]:
-                self._start_due(queue, now_ms, limit, limit - in_flight[queue])
+        limit = MAX_CONCURRENT_CALLS + self._count_stalled()
+        if limit > in_flight[CALL_QUEUE]:
+            self._start_due(CALL_QUEUE, now_ms, limit, limit - in_flight[CALL_QUEUE])
+        total_capacity = MAX_OUTBOUND - in_flight.total() + in_flight[CALL_QUEUE]
+        for host in self._due_hosts(now_ms, MAX_OUTBOUND):
+            if (capacity := min(MAX_OUTBOUND_PER_HOST - in_flight[host], total_capacity)) > 0:
+                running_count = len(self._running)
+                self._start_due(host, now_ms, MAX_OUTBOUND_PER_HOST, capacity)
+                total_capacity -= len(self._running) - running_count
+
+    def _due_hosts(self, now_ms: int, limit: int) -> list[str]:
+        return [] if self._store.outbound_paused else self._store.tasks.index.due_hosts(now_ms, limit)
 
     def has_running_tasks(self) -> bool:
         return bool(self._running)
@@ -175,7 +185,7 @@ class TaskScheduler:
     def next_due_ms(self) -> int | None:
         """Return the earliest due time of the tasks that are not paused, or None if there are none."""
         store = self._store
-        queues = range(1 if store.outbound_paused else QUEUE_COUNT)
+        queues = [CALL_QUEUE, *self._due_hosts(sys.maxsize, 1)]
         first_keys = [key for queue in queues for key in store.tasks.due(sys.maxsize, 1, queue)]
         return min([key_timestamp_ms(store.tasks.due_position(key)) for key in first_keys], default=None)
 
@@ -185,7 +195,7 @@ class TaskScheduler:
         count = sum(start_ms < before_ms for start_ms in self._transaction_start_ms.values())
         return min(count, MAX_STALLED) if count and self._delivery.has_unreachable_shard() else 0
 
-    def _start_due(self, queue: int, now_ms: int, limit: int, capacity: int) -> None:
+    def _start_due(self, queue: str, now_ms: int, limit: int, capacity: int) -> None:
         """Start up to `capacity` tasks. Tasks that cannot run here are passed over until the end of the queue."""
         store = self._store
         for _ in range(MAX_PAGES_PER_TICK):
@@ -206,9 +216,10 @@ class TaskScheduler:
                     self._start_task(key, task)
             if is_full and not has_skipped:
                 return
-            self._cursors[queue] = end
             if not is_full:
+                self._cursors.pop(queue, None)
                 return
+            self._cursors[queue] = end
 
     def _may_run(self, task: Task) -> bool:
         """Return whether the task's slot is owned, and no prepared transaction may have replaced or cancelled it."""

@@ -16,7 +16,7 @@ from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.result_cache import ResultCache
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
-from quorate.services.objects.store.task_index import QUEUE_COUNT
+from quorate.services.objects.store.task_index import CALL_QUEUE
 from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
 
@@ -97,7 +97,8 @@ class ObservedStore(ObjectsStore):
     def check_state(self) -> None:
         """Compare the whole state with the other replicas'."""
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
-        due = [self.tasks.due(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
+        queues = [CALL_QUEUE, *self.tasks.index.due_hosts(1 << 47, len(self.tasks))]
+        due = [self.tasks.due(1 << 47, len(self.tasks), queue) for queue in queues]
         state = (
             self.revision,
             self.time_ms,
