@@ -38,7 +38,7 @@ from quorate.objects.protocol import session_token
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.api import ConsistencyLevel, RejectReason
-from quorate.services.common import shard_map
+from quorate.services.common import schema_registry, shard_map
 from quorate.services.etcd.mvcc import key_value as etcd_key_value
 from quorate.services.etcd.store import auth_records
 from quorate.services.etcd.store import auth_store as auth_store
@@ -74,6 +74,8 @@ _LAYOUT = layout.Layout(name="s12", records={"s13": _RECORD})
 _CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
 _SLOTS = SlotContext(start=93, end=94, context=_CONTEXT)
 _DELTA = eventual_records.ObjectDelta(key=b"b95", state=b"b96", context=_CONTEXT)
+_FENCE = schema_registry.SchemaFence(version=70, parts=(SchemaPart(71, "s72"),))
+_RETIREMENT = schema_registry.Retirement(node=73, parts=(SchemaPart(74, "s75"),), timeout_ms=76)
 _PROBLEM = objects_messages.Problem("s80", "s81", "s82")
 _VIEW = eventual_views.View(voters={71: "s72"}, learners={73: "s74"})
 _VIEW_HISTORY = eventual_views.ViewHistory(start=75, end=76, settled=_VIEW, later=(_VIEW,))
@@ -564,6 +566,25 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     cluster_commands.MarkBalanced(sharding_version=1, nodes=(2,)),
     cluster_commands.SetLabels(node=1, incarnation="s2", labels=cluster_commands.NodeLabels("s3", "s4")),
     cluster_commands.SetLeaderZone(zone="s1"),
+    cluster_commands.ChangeSchemas(group=1, registry_version=2, change=schema_registry.SetRetirement(None)),
+    schema_registry.RunSchema(node=1, digest="s2", json="s3"),
+    schema_registry.SetRetirement(retirement=_RETIREMENT),
+    schema_registry.SchemaRecord(digest="s1", json="s2"),
+    schema_registry.SchemaRegistry(
+        version=1,
+        group=2,
+        records=(schema_registry.SchemaRecord("s3", "s4"),),
+        members={5: "s6"},
+        retired=(SchemaPart(7, "s8"),),
+        retirement=_RETIREMENT,
+        fence_version=9,
+    ),
+    _RETIREMENT,
+    _FENCE,
+    group_manager._SavedDirectory(version=1, topology=None, schemas=schema_registry.SchemaRegistry(2)),
+    objects_commands.SetFence(fence=_FENCE),
+    routing_messages.ScanParts(parts=(SchemaPart(1, "s2"),), fence=_FENCE),
+    routing_messages.ScannedParts(parts=(SchemaPart(1, "s2"),), slots=((3, 4),)),
     sharding.ShardingState(
         version=1,
         labels={2: cluster_commands.NodeLabels("s3", "s4")},
@@ -629,6 +650,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         group_versions={24: 25},
         directory=directory.GroupDirectory(4),
         sharding=sharding.ShardingState(5),
+        schemas=schema_registry.SchemaRegistry(6),
     ),
     auth_store.AuthState(enabled=True, revision=1, enabled_revision=2),
     auth_records.Permission(kind=1, key=b"b2", range_end=b"b3"),
@@ -724,7 +746,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Forget(attempt_ids=(b"b1",)),
     objects_commands.Drain(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
     objects_commands.Release(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
-    objects_commands.SourceState(revision=1, clock_ms=2, evicted=((3, 4),), outbound_paused=True),
+    objects_commands.SourceState(revision=1, clock_ms=2, evicted=((3, 4),), outbound_paused=True, fence=_FENCE),
     objects_commands.Adopt(
         move=shard_map.SlotMove(1, 2, 3, 4, 5),
         objects=[(b"b6", 7, b"b8")],
@@ -824,6 +846,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         ownership_version=12,
         released=None,
         recovery=objects_recovery.RecoveryState(),
+        fence=_FENCE,
     ),
     objects_snapshot.RowChunk(rows=[(b"b1", 2, b"b3")], table=4),
     zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5),

@@ -29,6 +29,7 @@ SECTIONS = MappingProxyType(
             "leader",
             "service",
             "shard",
+            "schema",
             "task",
             "certs",
         ),
@@ -44,7 +45,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(COMMANDS, "ops"),
         **dict.fromkeys(SECTIONS["Use a cluster"], "kv"),
         **dict.fromkeys(SECTIONS["Simulate and analyze"], "lab"),
-        **dict.fromkeys(("up", "serve", "node"), "run"),
+        **dict.fromkeys(("up", "serve", "node", "schema"), "run"),
         "doctor": "doctor",
     }
 )

@@ -7,7 +7,8 @@ nor repeat old changes, so it keeps two kinds of metadata in the WAL, where they
   start the replica.
 - The cluster group's metadata is the newest directory version that the node has acted on. Older versions are ignored,
   because they could delete a replica that has voted, or create one again without its votes. Once a service is sharded,
-  the metadata is the whole `Topology`, with which the node routes requests until the cluster group has caught up.
+  the metadata includes the `Topology`, with which the node routes requests until the cluster group has caught up. It
+  also has the registered schemas, so that a node can run its user code without a quorum.
 
 A sharded service has a router on every member, with or without a local replica (see `sharding.hosted_router`). The
 router's local log belongs to the service, and is deleted only when the service is disabled (see `sharding.local_log`).
@@ -54,6 +55,7 @@ from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
 from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage, first_group_of, local_group_of
 from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
 from quorate.services.api import Frontend, FrontendConfig
+from quorate.services.common.schema_registry import SchemaRegistry
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.frontends import NoFrontend
 from quorate.services.membership.directory import (
@@ -120,6 +122,14 @@ class _SavedRecord(GroupRecord, frozen=True):
     shard: ShardId = FIRST_SHARD
 
 
+class _SavedDirectory(msgspec.Struct, frozen=True, array_like=True):
+    """The WAL metadata of the cluster group."""
+
+    version: int
+    topology: Topology | None
+    schemas: SchemaRegistry | None
+
+
 @dataclass(frozen=True, slots=True)
 class _LoadedReplica:
     """A replica whose snapshot and log have been read and checked, but which is not running yet."""
@@ -148,6 +158,7 @@ class GroupManager:
         driver: Driver,
         outbox: Outbox,
         scheduler: Scheduler,
+        on_failure: Callable[[BaseException], None],
     ) -> None:
         """`groups` is kept filled with the running groups. `seeds` includes the cluster group's service."""
         self._node = node
@@ -174,6 +185,8 @@ class GroupManager:
         """The shard of each local replica, by group ID. A missing one is the first shard, or is not sharded."""
         self._topology: Topology | None = None
         """The newest topology that this node has seen, before or after a restart."""
+        self._schemas: SchemaRegistry | None = None
+        """The newest registry of schemas that this node has seen, before or after a restart."""
         self.routers: dict[int, HostedRouter] = {}
         """The routers of the sharded services, by the group ID of the first shard."""
         self.local_logs: dict[int, HostedLocalLog] = {}
@@ -195,6 +208,7 @@ class GroupManager:
             admission.is_leaving,
             admission.exclusion_reason,
             lambda: node.cluster_frontend,
+            on_failure,
         )
         self._version = 0
         """The newest directory version that this node has acted on, before or after a restart."""
@@ -258,10 +272,9 @@ class GroupManager:
             if group_id != CLUSTER_GROUP:
                 self._saved[group_id] = msgspec.msgpack.decode(data, type=GroupRecord)
                 self._shards[group_id] = msgspec.msgpack.decode(data, type=_SavedRecord).shard
-            elif isinstance(saved := msgspec.msgpack.decode(data, type=int | Topology), Topology):
-                self._version, self._topology = saved.directory_version, saved
             else:
-                self._version = saved
+                saved = msgspec.msgpack.decode(data, type=_SavedDirectory)
+                self._version, self._topology, self._schemas = saved.version, saved.topology, saved.schemas
 
     def _records_at_startup(self) -> list[GroupRecord]:
         """Return the service groups that can start before the cluster group has a leader."""
@@ -392,6 +405,7 @@ class GroupManager:
         """Start acting on the applied directory and slot map, if they are new."""
         if (directory := self._current_directory()) is not None:
             self._save_version(directory.version, topology_of(self._node.members))
+            self._save_schemas(self._node.members.schemas)
         for router in self.routers.values():
             router.on_topology_change()
         if (self._follow_task is None or self._follow_task.done()) and self._new_directory() is not None:
@@ -402,10 +416,23 @@ class GroupManager:
         known = self._topology
         if version > self._version or (topology is not None and (known is None or topology.version > known.version)):
             self._version, self._topology = version, topology
-            self._driver.persist(CLUSTER_GROUP, [SaveMetadata(msgspec.msgpack.encode(topology or version))])
+            self._save_metadata()
             if topology is not None and (router := self.routers.get(topology.first_group)) is not None:
                 router.set_topology(topology)
                 self._divide_limits(topology.service)
+
+    def _save_schemas(self, schemas: SchemaRegistry) -> None:
+        """Record the registered schemas in the WAL, unless this node has seen them or newer ones."""
+        if self._schemas is None or schemas.version > self._schemas.version:
+            self._schemas = schemas
+            if schemas.version:
+                self._save_metadata()
+            for router in self.routers.values():
+                router.set_schemas(schemas)
+
+    def _save_metadata(self) -> None:
+        saved = _SavedDirectory(self._version, self._topology, self._schemas)
+        self._driver.persist(CLUSTER_GROUP, [SaveMetadata(msgspec.msgpack.encode(saved))])
 
     def _new_directory(self) -> GroupDirectory | None:
         directory = self._current_directory()
@@ -620,6 +647,8 @@ class GroupManager:
             self.routers[first_group] = HostedRouter(
                 service, config, first_group, topology, self.local_logs[local_group], self._router_environment
             )
+            if self._schemas is not None:
+                self.routers[first_group].set_schemas(self._schemas)
 
     def _router_of(self, group: ReplicatedGroup) -> HostedRouter | None:
         """Return the router whose slot map lists the group."""

@@ -10,7 +10,6 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Iterator
 from functools import partial
 from typing import NoReturn
 
@@ -30,8 +29,8 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
-from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import Service
+from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.config import ServiceContext
 from quorate.services.frontends import NoFrontend
 from quorate.services.registry import SERVICES
@@ -51,7 +50,7 @@ EXIT_CORRUPT_DATA = 74
 EXIT_BAD_CONFIG = 78
 """The configuration does not match the data directory or this machine (EX_CONFIG). Restarting will not help."""
 
-_MISMATCH_ERRORS = (IdentityMismatchError, UnknownFormatError)
+_MISMATCH_ERRORS = (IdentityMismatchError, UnknownFormatError, CodeRefusedError)
 _SYSTEM_ERRORS = (WalSyncError, OSError)
 """Errors from the environment that are not bugs, such as a full or failing disk or an address in use."""
 
@@ -226,26 +225,6 @@ async def _find_service(config: NodeConfig, security: SecurityContext, name: str
 
 def _no_router(*arguments: object) -> NoReturn:
     raise AssertionError("a node creates no router for a service that it cannot serve")
-
-
-def read_stored_objects(disk: Disk) -> dict[int, tuple[int, Iterator[tuple[ObjectName, bytes]]]]:
-    """Return the revision and the objects of each shard in the data directory of a stopped node, by group ID.
-
-    Raises the errors of `disaster_recovery.load_data_dir`.
-    """
-    from quorate.node.disaster_recovery import load_data_dir
-    from quorate.services.objects.store.commands import parse_object_key
-    from quorate.services.objects.store.store import ObjectsStore
-
-    def objects_in(store: ObjectsStore) -> Iterator[tuple[ObjectName, bytes]]:
-        table = store.objects
-        return ((parse_object_key(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key)))
-
-    return {
-        group: (loaded.store.revision, objects_in(loaded.store))
-        for group, loaded in load_data_dir(disk).stores.items()
-        if isinstance(loaded.store, ObjectsStore)
-    }
 
 
 async def _stop_node(node: Node) -> int:

@@ -40,7 +40,8 @@ from quorate.net.wire.admin import NodeStatus
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.console import Console
 from quorate.node.admin.operations import AdminOperations
-from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, read_only_routes
+from quorate.node.admin.schemas import check_schema
+from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, Handler, Route, read_only_routes
 from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.shards import ShardRoutes
 from quorate.node.admin.status_stream import StatusStream
@@ -239,12 +240,13 @@ class Node:
             authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit, connections
         )
         diagnostics = DiagnosticsReporter(self._environment, self._quiescence.live_peers)
-        routes = {
+        routes: dict[Route, Handler] = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
             **self._service_operations.routes(),
             **ShardRoutes(self, self.shard_operations).routes(),
             **TaskRoutes(self).routes(),
+            ("POST", "/schemas/check"): partial(check_schema, self),
             ("GET", "/diagnostics"): diagnostics.respond,
             ("POST", "/put"): console.put,
             ("POST", "/delete"): console.delete,
@@ -341,6 +343,7 @@ class Node:
             self._driver,
             outbox,
             self._scheduler,
+            self._fail,
         )
 
     def _build_placement_controller(self) -> PlacementController:

@@ -13,8 +13,10 @@ from typing import Any, Protocol, TypeAlias
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
+from quorate.net.wire.admin import SchemaStatus
 from quorate.services.api import Frontend, FrontendConfig, Group, Service, Store
 from quorate.services.common.browse import DataBrowser
+from quorate.services.common.schema_registry import SchemaChange, SchemaRegistry
 from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove, SlotSpans
 
 
@@ -117,6 +119,10 @@ class RouterHost(Protocol):
         """Return the other members of the cluster, as far as this node knows."""
         ...
 
+    def members(self) -> Sequence[NodeId]:
+        """Return all members in order, without the former members and other nodes that `peers` may include."""
+        ...
+
     def is_leaving(self) -> bool:
         """Return whether this node is being removed or replaced, so that its local state may vanish at any time."""
         ...
@@ -147,6 +153,22 @@ class RouterHost(Protocol):
         Returns:
             False if the change could not be confirmed.
         """
+        ...
+
+    def schema_registry(self) -> SchemaRegistry | None:
+        """Return the newest registry that this node has seen, also before a restart, or None if it has seen none."""
+        ...
+
+    async def refresh_schemas(self) -> bool:
+        """Wait until `schema_registry` has every change that was made before this call. Return False if that failed."""
+        ...
+
+    async def change_schemas(self, expected_version: int, change: SchemaChange) -> bool:
+        """Change the registry if it has this version. Return False if it has not, or if the outcome is unknown."""
+        ...
+
+    def fail(self, error: Exception) -> None:
+        """Stop the node."""
         ...
 
     def now_ms(self) -> int:
@@ -194,7 +216,7 @@ class Router(Protocol):
         ...
 
     def on_topology_change(self) -> None:
-        """Handle a change of the slot map, of a replica set, or of the connection to a peer."""
+        """Handle a change of the slot map, of a replica set, of the schemas, or of the connection to a peer."""
         ...
 
     def tick(self, now_ms: int) -> None:
@@ -211,6 +233,10 @@ class Router(Protocol):
 
     def local_usage(self, shard: ShardId) -> tuple[int, int]:
         """Return the number of objects that the `local_state` has in a shard's slots, and their size in bytes."""
+        ...
+
+    def describe_schemas(self) -> SchemaStatus:
+        """Return the registered schemas, and whether this node's code is accepted."""
         ...
 
     def export_local_state(

@@ -31,6 +31,7 @@ from quorate.objects.model.clock import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
+from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.frontend import ConsulFrontend
@@ -182,7 +183,7 @@ class Server:
         """Start the server and wait until it serves clients. After `stop`, it restarts with the same data and ports.
 
         Raises:
-            CannotStart: A port is in use, or the data directory cannot be used.
+            CannotStart: A port is in use, the data directory cannot be used, or `objects` cannot read the stored data.
             RuntimeError: The server is already running.
         """
         if self._thread is not None:
@@ -322,6 +323,7 @@ class Server:
         node.failed.add_done_callback(lambda _: self._close(node))
         for group in node.groups():
             await _wait_until_serving(group, node)
+        for group in node.groups():
             if isinstance(group.frontend, EtcdFrontend):
                 self._ports["etcd"] = group.frontend.port
                 group.frontend.lessor.keepalives.track_streams()
@@ -415,7 +417,8 @@ class Server:
         try:
             if node is not None:
                 await self._close(node)
-                _raise_if_failed(node)
+                if not (node.failed.done() and isinstance(node.failed.result(), CodeRefusedError)):
+                    _raise_if_failed(node)
         finally:
             self._close_task = None
             if isinstance(self._disk, PosixDisk):
@@ -455,8 +458,10 @@ def _bound_address(port: int) -> str:
 
 
 async def _wait_until_serving(group: ReplicatedGroup, node: Node) -> None:
-    """Wait until the group serves clients. Raise `NodeStopped` if the node fails first."""
+    """Wait until the group serves clients. Raise `CannotStart` or `NodeStopped` if the node fails first."""
     while not group.opened.is_set():
+        if node.failed.done() and isinstance(error := node.failed.result(), CodeRefusedError):
+            raise CannotStart(f"the server cannot start: {error}")
         _raise_if_failed(node)
         await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
 
+from quorate.net.wire.admin import SchemaStatus
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.frontends import NoFrontend
 from quorate.services.sharded import RouterHost
@@ -62,6 +63,9 @@ class RecordingRouter(NoFrontend):
     ) -> AsyncGenerator[bytes]:
         for record in self.local_state.snapshot():
             yield record
+
+    def describe_schemas(self) -> SchemaStatus:
+        return SchemaStatus()
 
     def stats(self) -> dict[str, int]:
         return {"requests": 7}

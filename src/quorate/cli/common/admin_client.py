@@ -26,6 +26,7 @@ from quorate.net.wire.admin import (
     Diagnostics,
     MemberList,
     NodeStatus,
+    SchemaCheck,
     ServiceList,
     ServiceStatus,
     ShardList,
@@ -128,6 +129,15 @@ async def fetch_diagnostics(
 ) -> Diagnostics:
     """Fetch `GET /diagnostics`, or raise `AdminRequestError`. `on_connected` runs just before the request is sent."""
     return _decode(await _get(address, credentials, "/diagnostics", timeout_s, on_connected), Diagnostics)
+
+
+async def request_schema_check(
+    address: Address, credentials: Credentials, schema_json: str, timeout_s: float
+) -> SchemaCheck:
+    """Send `POST /schemas/check`, which changes nothing, or raise `AdminRequestError`."""
+    body = msgspec.json.encode({"schema": schema_json})
+    request = _http_request(address, credentials, "POST", "/schemas/check", body)
+    return _decode(_successful_body(*await _with_timeout(request, timeout_s, credentials)), SchemaCheck)
 
 
 async def request_change(
@@ -303,7 +313,10 @@ async def _get(
     on_connected: Callable[[], object] = lambda: None,
 ) -> bytes:
     request = _http_request(address, credentials, "GET", path, on_connected=on_connected)
-    status, response = await _with_timeout(request, timeout_s, credentials)
+    return _successful_body(*await _with_timeout(request, timeout_s, credentials))
+
+
+def _successful_body(status: int, response: bytes) -> bytes:
     _check_authorized(status, response)
     if status != 200:
         reason = _problem_in(response) or f"unexpected HTTP status {status}"

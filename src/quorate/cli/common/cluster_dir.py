@@ -2,7 +2,6 @@
 
     DIR/cluster.toml          settings the cluster was created with, whether it has formed, and its services
     DIR/up.lock               locked by the running `quorate up`
-    DIR/classes.json          fields of the classes that `quorate serve` last served
     DIR/secret                authenticates the nodes to each other; a new node needs a copy
     DIR/operators, observers  one admin token each, regenerated at every start
     DIR/node-I/node.toml      configuration of node I, rewritten at every start and after forming
@@ -43,7 +42,6 @@ from quorate.storage.disk.fsync import create_private, sync, sync_directory
 
 FORMAT_VERSION = 3
 METADATA_FILE = "cluster.toml"
-CLASSES_FILE = "classes.json"
 SECRET_FILE = "secret"
 CREDENTIAL_FILES = (SECRET_FILE, OPERATORS_FILE, OBSERVERS_FILE)
 CLUSTER_FILES = frozenset(
@@ -51,7 +49,6 @@ CLUSTER_FILES = frozenset(
         METADATA_FILE,
         f"{METADATA_FILE}.new",
         LOCK_FILE,
-        CLASSES_FILE,
         *CREDENTIAL_FILES,
         *(f"{name}.new" for name in CREDENTIAL_FILES),
     }
@@ -241,21 +238,7 @@ def remove_cluster(path: Path) -> None:
         )
     write_metadata(path, replace(metadata, removing=True))
     _remove_nodes(path)
-    (path / CLASSES_FILE).unlink(missing_ok=True)
     (path / METADATA_FILE).unlink()
-
-
-def load_classes(path: Path) -> str | None:
-    """Return the text last written by `save_classes`, or `None` for a new cluster."""
-    file = path / CLASSES_FILE
-    return file.read_text() if file.exists() else None
-
-
-def save_classes(path: Path, text: str) -> None:
-    """Save the description of the served classes. Call this before any object of those classes is written."""
-    temp_path = path / f"{METADATA_FILE}.new"
-    temp_path.write_text(text)
-    temp_path.replace(path / CLASSES_FILE)
 
 
 def node_directory(path: Path, node: int) -> Path:

@@ -23,7 +23,7 @@ from quorate.cli.common.admin_client import (
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.tables import format_bytes
 from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
-from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus
+from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus, RegisteredSchema
 from quorate.node.admin.health import MAX_LAG_ENTRIES
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
@@ -299,9 +299,34 @@ class ClusterView:
         newest = {group.group: group for group in sorted(groups, key=lambda group: group.applied_index)}
         return sum(int(group.store["dead_letters"]) for group in newest.values())
 
+    def registered_schemas(self) -> tuple[RegisteredSchema, ...]:
+        """Return the schemas of the object code, according to the node that knows the most recent changes."""
+        reports = [router.schemas for status in self.statuses() for router in status.routers]
+        return max(reports, key=lambda report: report.version).registered if reports else ()
+
+    def refusals(self) -> dict[int, str]:
+        """Return the reason for each node whose object code is refused."""
+        return {
+            s.node: router.schemas.refusal for s in self.statuses() for router in s.routers if router.schemas.refusal
+        }
+
+    def describe_rollout(self) -> str | None:
+        """Return which nodes run which schema, or None if the cluster has only ever had one schema."""
+        registered = self.registered_schemas()
+        running = [each for each in reversed(registered) if each.nodes]
+        if len(registered) < 2 or not running:
+            return None
+        newest, *older = running
+        progress = f"{len(newest.nodes)} of {len(self.nodes)} nodes run schema {newest.number}"
+        if not older:
+            return f"object code: {progress}"
+        rest = "; ".join(f"schema {each.number} is still on {format_nodes(each.nodes)}" for each in older)
+        return f"object code: rollout in progress, {progress}; {rest}"
+
     def code_mismatch_warnings(self) -> list[str]:
         """Return a message for each node whose object classes differ from the leader's, or with shards from most."""
         hashes = {status.node: found for status in self.statuses() if (found := status.code_hash()) is not None}
+        hashes = {node: found for node, found in hashes.items() if node not in self.refusals()}
         if self.shard_leaders():
             counts = Counter(filter(None, hashes.values()))
             reference = max(hashes, key=lambda node: counts[hashes[node]], default=None)
@@ -310,12 +335,12 @@ class ClusterView:
             groups = [(s.node, group) for s in self.statuses() for group in s.groups if "code_hash" in group.frontend]
             reference = next((node for node, group in groups if group.leader == node), None)
             source = f"the leader, node {reference}"
-        if reference is None:
+        if reference not in hashes:
             return []
         return [
             f"node {node} is running different code from {source}: restart it with the same file"
             if code_hash
-            else f"node {node} has not loaded its object classes. If this persists, check its log"
+            else f"node {node} has not loaded its object classes. If this persists, check its log and its /readyz"
             for node, code_hash in hashes.items()
             if code_hash != hashes[reference]
         ]

@@ -59,7 +59,8 @@ Exit codes:
   3    undecided: the search reached --max-steps
   130  interrupted by Ctrl-C
 
-See docs/guides/check-histories.md for details of the formats and models.
+See docs/guides/check-histories.md for details of the formats and models. To check object code against a running
+cluster, use `quorate schema check`.
 """
 
 

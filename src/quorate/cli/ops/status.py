@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import chain
 
 import click
+import msgspec
 
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.cluster_status import (
@@ -58,6 +59,8 @@ A sharded service has one row per node, which shows how many of the node's shard
 
 Eventually consistent objects have their own table. Its lag is the age of the node's oldest write that some replica has
 not confirmed. Divergent slots await repair, and slots in handoff await their new replicas.
+
+After the code of objects has changed, a line shows which nodes run which schema. See also `quorate schema list`.
 """
 
 
@@ -92,6 +95,9 @@ def status_to_dict(view: ClusterView) -> dict[str, object]:
         "divergences": view.divergence_warnings(),
         "outbound_paused": view.paused_outbound_requests() is not None,
         "dead_letters": view.dead_letter_count(),
+        "schemas": msgspec.to_builtins(view.registered_schemas()),
+        "rollout_in_progress": sum(bool(each.nodes) for each in view.registered_schemas()) > 1,
+        "refused_nodes": {str(node): reason for node, reason in view.refusals().items()},
         "partitions": view.partition_warnings(),
         "less_protected": weaker_listener_warnings(view),
         "services": {
@@ -158,6 +164,8 @@ def format_status(view: ClusterView) -> str:
     ]
     if eventual_table := _format_eventual_table(view):
         lines += ["", eventual_table]
+    if rollout := view.describe_rollout():
+        lines += ["", rollout]
     if backups := list(_describe_backups(view)):
         lines += ["", *backups]
     if warnings := list(_collect_warnings(view)):

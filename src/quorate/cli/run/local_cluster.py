@@ -12,6 +12,7 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from types import MappingProxyType
 
@@ -42,15 +43,16 @@ from quorate.cli.common.discovery import (
     local_cluster_dir,
     read_tokens,
 )
-from quorate.cli.common.errors import CliError
+from quorate.cli.common.errors import EXIT_INVALID_CONFIG, CliError
 from quorate.cli.common.ports import HOST, BasePorts
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.console import link_for_output
 from quorate.cli.ops.shard import ShardAdmin, reshard_progress
-from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
+from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor, tail
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
+from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.registry import SERVICES
 
 LEADER_WARNING_DELAY_S = 30.0
@@ -62,6 +64,8 @@ STRAGGLER_TIMEOUT_S = 5.0
 STARTUP_POLL_INTERVAL_S = 0.1
 POLL_INTERVAL_S = 1.0
 """Polling at this interval adds about 10% to the work of an idle node."""
+
+MAX_REASON_LINES = 500
 
 NO_OVERRIDES: Mapping[str, SettingValue] = MappingProxyType({})
 
@@ -146,6 +150,7 @@ async def run_cluster(
 
     Raises:
         ReloadRequested: `wait_for_reload` has returned, and the nodes were stopped for that reason.
+        CodeRefusedError: The object code cannot read the stored data, and the nodes were stopped.
     """
     write_secrets(cluster_dir)
     configs = [build_node_config(cluster_dir, metadata, ports, node, settings) for node in range(metadata.nodes)]
@@ -190,10 +195,14 @@ async def run_cluster(
         helpers.append(asyncio.create_task(stop_for_reload(wait_for_reload)))
     await asyncio.wait([*helpers, supervisor_task], return_when=asyncio.FIRST_COMPLETED)
     for task in helpers:
-        if task.done() and not task.cancelled():
-            task.result()  # Re-raise its exception.
+        if task.done() and not task.cancelled() and (error := task.exception()) is not None:
+            if isinstance(error, CodeRefusedError):
+                supervisor.stop()
+                await supervisor_task
+            raise error
         task.cancel()
     stopped_cleanly = await supervisor_task
+    _raise_if_exited_with_refusal(supervisor)
     if is_reloading:
         raise ReloadRequested
     if stopped_cleanly:
@@ -201,6 +210,17 @@ async def run_cluster(
     else:
         print_line(f"The cluster is down. See the node logs in {cluster_dir}/node-*/node.log")
     return stopped_cleanly
+
+
+def _raise_if_exited_with_refusal(supervisor: Supervisor) -> None:
+    """Raise `CodeRefusedError` if the only member has exited with it, which leaves the reason at the end of its log."""
+    for node in supervisor.nodes:
+        if node.exit_code == EXIT_INVALID_CONFIG:
+            _, heading, rest = "\n".join(tail(node.command.log, MAX_REASON_LINES)).rpartition(CodeRefusedError.HEADING)
+            lines = rest.splitlines()
+            # Later records begin with their time. If there are any errors among them, the refusal is an earlier one.
+            if heading and not any(" ERROR " in line for line in lines):
+                raise CodeRefusedError("\n".join(takewhile(lambda line: not line[:1].isdigit(), lines)).strip("\n"))
 
 
 class FormationTracker:
@@ -278,7 +298,11 @@ async def _monitor_cluster(
         while True:
             view = await query_members(admins, credentials, metadata.cluster)
             formation.update(view)
-            if _is_startup_complete(view, configs[0].node, loop.time() - started_s):
+            refused = [router.schemas for s in view.statuses() for router in s.routers if router.schemas.refusal]
+            # A refusal may end once the other nodes have given up their previous code, unless one of them never starts.
+            if final := [each for each in refused if each.is_refusal_final or warned]:
+                raise CodeRefusedError(final[0].refusal or "")
+            if not refused and _is_startup_complete(view, configs[0].node, loop.time() - started_s):
                 return view
             if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
                 _warn_of_slow_start(cluster_dir, metadata, view)

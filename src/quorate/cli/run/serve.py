@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shlex
 import subprocess
 import sys
-import tempfile
 import tomllib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import chain
 from pathlib import Path
 
 import click
@@ -21,12 +17,9 @@ from click.core import ParameterSource
 from quorate.cli.common.cluster_dir import (
     ClusterMetadata,
     check_data_format,
-    check_node_format,
-    load_classes,
     locked_directory,
     open_cluster,
     remove_cluster,
-    save_classes,
 )
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
 from quorate.cli.common.ports import check_ports
@@ -55,14 +48,12 @@ from quorate.cli.run.options import (
     resolve_ports,
 )
 from quorate.cli.run.reload import CodeWatcher
-from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
-from quorate.objects.model.schema import Schema, incompatible_changes, parse_schema
+from quorate.objects.model.schema import Schema, parse_schema
 from quorate.objects.protocol.code_location import locate_code
-from quorate.objects.protocol.messages import ObjectName
-from quorate.objects.worker.compatibility import write_objects
 from quorate.services import registry
+from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.common.shard_map import MAX_SHARDS
 from quorate.services.objects.config import ObjectsConfig
 
@@ -86,7 +77,7 @@ Examples:
   quorate serve shop.py --config node.toml   run one node of a multi-machine cluster
 
 After editing FILE, run the command again or use --reload. The data is kept. If a class has changed so that it
-cannot read its stored objects, the command does not start and explains what to add.
+cannot read its stored objects, the command exits and explains what to add.
 
 See docs/guides/objects.md for how to write FILE.
 """
@@ -169,7 +160,7 @@ def serve(
     watcher = CodeWatcher(file) if reload else None
     if watcher is not None and location.file.is_file():
         asyncio.run(watcher.wait_for_new_code())
-    schema = _load_schema(file)
+    schema = load_schema(file)
     data = data or Path(f"{location.path.name}-data")
     ports = resolve_ports({"objects": port}, port, peer_port, admin_port)
     # Check the settings first, so that a mistake in them does not leave the data deleted by --fresh.
@@ -191,27 +182,31 @@ def serve(
                 default_nodes=DEFAULT_NODES,
                 validate=lambda metadata: check_ports(ports, metadata.nodes),
             )
-            advice = "Or start over with --fresh, which deletes all stored objects."
-            _check_schema_compatibility(file, data, schema, advice)
             next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
-            return asyncio.run(
-                run_cluster(
-                    data,
-                    metadata,
-                    ports,
-                    next_steps,
-                    settings=settings,
-                    shards=shards,
-                    replicas=replicas,
-                    wait_for_reload=wait,
+            try:
+                return asyncio.run(
+                    run_cluster(
+                        data,
+                        metadata,
+                        ports,
+                        next_steps,
+                        settings=settings,
+                        shards=shards,
+                        replicas=replicas,
+                        wait_for_reload=wait,
+                    )
                 )
-            )
+            except CodeRefusedError as error:
+                advice = "Or start over with --fresh, which deletes all stored objects."
+                raise CliError(
+                    f"{file} is incompatible with the objects stored in {data}:\n{error.reason}\n{advice}"
+                ) from None
 
         try:
             stopped_cleanly = run(schema)
         except ReloadRequested:
             assert watcher is not None
-            stopped_cleanly = _run_reloaded(lambda: run(_load_schema(file)), watcher)
+            stopped_cleanly = _run_reloaded(lambda: run(load_schema(file)), watcher)
     if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
 
@@ -234,7 +229,7 @@ def _local_cluster_settings(
 def _run_reloaded(run: Callable[[], bool], watcher: CodeWatcher) -> bool:
     """Run each new version of the code, and return whether the last cluster stopped cleanly.
 
-    Only stopped nodes can be checked for compatibility, so incompatible code leaves them stopped until the next edit.
+    The nodes check the code when they start, so incompatible code leaves them stopped until the next edit.
     """
     while True:
         print_line("Reloading ...")
@@ -265,21 +260,16 @@ def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
 def _load_single_node_config(
     file: Path, config: Path, variables: Mapping[str, str], overrides: Mapping[str, SettingValue]
 ) -> NodeConfig:
-    """Load the configuration for --config, and check that the code in `file` can read the stored objects.
+    """Load the configuration for --config, and check that the code in `file` can be loaded.
 
     Raises:
         InvalidConfigError: Either is invalid, so a process supervisor should not retry.
     """
     settings = load_node_config(config, variables, {**_config_overrides(config, file, variables), **overrides})
     try:
-        check_node_format(settings.data)  # before the schema is saved there
-        schema = _load_schema(file)
-        settings.data.mkdir(0o700, parents=True, exist_ok=True)
-        _check_schema_compatibility(file, settings.data, schema, "Or go back to the previous version of the code.")
+        load_schema(file)
     except CliError as error:
         raise InvalidConfigError(error.message) from error
-    except UnknownFormatError as error:
-        raise InvalidConfigError(f"{settings.data}: {error}") from error
     return settings
 
 
@@ -297,7 +287,7 @@ def _config_overrides(config: Path, file: Path, variables: Mapping[str, str]) ->
     )
 
 
-def _load_schema(file: Path) -> Schema:
+def load_schema(file: Path) -> Schema:
     """Return the schema of the classes in `file`, or raise `CliError`.
 
     The file is loaded in a subprocess, because it can run arbitrary code.
@@ -316,75 +306,6 @@ def _load_schema(file: Path) -> Schema:
         return parse_schema(stdout)
     # Show all of stderr, including anything that the user's file printed.
     raise CliError(stderr.strip() or f"{file} exited with code {process.returncode} while loading")
-
-
-def _check_schema_compatibility(file: Path, data: Path, schema: Schema, alternative: str) -> None:
-    """Check `schema` against the one that the stored objects were written with, and then save it.
-
-    Raises:
-        CliError: The schemas are incompatible. The message ends with `alternative`.
-    """
-    saved = [parse_schema(line) for line in (load_classes(data) or "").splitlines()]
-    problems, suspects = {}, set()
-    for change in reversed(incompatible_changes(saved, schema)):
-        type_name = change.part.name
-        if type_name in schema.classes:
-            problems[type_name] = change.message
-            if change.can_retire and " changed from " not in change.message:
-                suspects.add(type_name)
-    # The saved schemas only say what may have been written, so check the actual objects. This allows rolling back a
-    # release that wrote nothing.
-    if suspects and (reasons := _find_unreadable_classes(file, data, suspects)) is not None:
-        for type_name in suspects - reasons.keys():
-            del problems[type_name]
-        for type_name, reason in reasons.items():
-            problems[type_name] = f"{problems[type_name].rstrip()}\n  For example: {reason}\n"
-    if problems:
-        lines = [f"{file} is incompatible with the objects stored in {data}:", *problems.values(), alternative]
-        raise CliError("\n".join(lines))
-    earlier = [item for item in saved if item.digest != schema.digest]
-    save_classes(data, "\n".join(item.to_json() for item in [*earlier, schema]))
-
-
-def _find_unreadable_classes(file: Path, data: Path, type_names: Collection[str]) -> dict[str, str] | None:
-    """Return the classes that cannot read one of their stored objects, with the reason.
-
-    Return `None` if the check failed.
-    """
-    objects = _newest_objects(data)
-    if objects is None:
-        return None
-    with tempfile.TemporaryFile(dir=data) as frames:
-        write_objects((stored for stored in objects if stored[0].type_name in type_names), frames)
-        frames.seek(0)
-        command = [sys.executable, "-P", "-m", "quorate.objects.worker.compatibility", str(file.absolute())]
-        process = subprocess.run(command, stdin=frames, capture_output=True, text=True, check=False)
-    if process.returncode or not process.stdout:
-        click.echo(f"{file} failed while reading the stored objects:\n{process.stderr.strip()}", err=True)
-        return None
-    reasons: dict[str, str] = json.loads(process.stdout)
-    return reasons
-
-
-def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
-    """Return the objects of each shard's newest replica in a node's or cluster's directory, or None if none loads."""
-    from quorate.node.main import read_stored_objects
-    from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME
-    from quorate.storage.disk.posix import PosixDisk
-
-    newest: dict[int, tuple[int, Iterator[tuple[ObjectName, bytes]]]] | None = None
-    for identity_file in [*data.glob(IDENTITY_FILE_NAME), *sorted(data.glob(f"node-*/data/{IDENTITY_FILE_NAME}"))]:
-        try:
-            with closing(PosixDisk(identity_file.parent)) as disk:
-                replicas = read_stored_objects(disk)
-        except Exception as error:  # the node itself reports and repairs whatever is wrong with its directory
-            click.echo(f"The objects in {identity_file.parent} could not be checked: {error}", err=True)
-            continue
-        newest = newest or {}
-        for group, (revision, objects) in replicas.items():
-            if group not in newest or revision > newest[group][0]:
-                newest[group] = revision, objects
-    return None if newest is None else chain.from_iterable(objects for _, objects in newest.values())
 
 
 def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:

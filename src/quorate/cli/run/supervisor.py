@@ -53,6 +53,8 @@ class NodeProcess:
         self.command = command
         self.process: asyncio.subprocess.Process | None = None
         self.killed = False
+        self.exit_code: int | None = None
+        """The exit code of the last process that has ended."""
         self.retired = False
         """Whether the node was removed from the cluster, so that it must not be restarted."""
         self._pipe_fd = pipe_fd
@@ -77,7 +79,7 @@ class NodeProcess:
             starts += 1
             if starts > 1:
                 self._report(f"node {self.command.node} was restarted (process {process.pid})")
-            exit_code = await self._wait(process, stopping)
+            exit_code = self.exit_code = await self._wait(process, stopping)
             self.process = None
             if stopping.is_set():
                 return

@@ -226,6 +226,42 @@ class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
         return name, value
 
 
+class RegisteredSchema(msgspec.Struct, frozen=True):
+    """One schema of the object code that the cluster has registered."""
+
+    number: int
+    digest: str
+    nodes: tuple[int, ...]
+    """The members that run the schema, or ran it when they went down."""
+    retired: tuple[str, ...]
+    """The classes and methods of this schema that have no data, so that new code need not read them."""
+
+
+class SchemaStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The registered schemas as far as one node knows them, and whether that node's code is accepted."""
+
+    version: int = 0
+    """Increases with every change of `registered`."""
+    registered: tuple[RegisteredSchema, ...] = ()
+    number: int | None = None
+    """The schema that the node runs."""
+    is_pending: bool = False
+    """Whether the code is loaded, but neither accepted nor refused yet."""
+    refusal: str | None = None
+    """Why the node's code must not run."""
+    is_refusal_final: bool = False
+    """Whether the code was refused although no member runs other code any more."""
+
+
+class SchemaCheck(msgspec.Struct, frozen=True):
+    """The response to `POST /schemas/check`."""
+
+    compatible: bool
+    number: int | None = None
+    """The number of the schema if it is already registered."""
+    problems: tuple[str, ...] = ()
+
+
 class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One node's router of a service that can be sharded."""
 
@@ -240,6 +276,12 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     remaining_slots: int = 0
     """The number of slots that a reshard has yet to move."""
     frontend: Mapping[str, Any]
+    schemas: SchemaStatus = SchemaStatus()
+
+    def describe_refusal(self) -> str | None:
+        """Return why the node must not run its object code, or None if the code was not refused."""
+        refusal = self.schemas.refusal
+        return None if refusal is None else f"its code is refused as incompatible with the stored data:\n{refusal}"
 
 
 class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -366,7 +408,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Return the reason for each service whose requests this node cannot execute."""
         reason = "its worker processes cannot start or load the object code"
         failing = {router.service: reason for router in self.routers if router.frontend.get("workers_failing")}
-        return {**failing, **self.service_problems}
+        refused = {router.service: refusal for router in self.routers if (refusal := router.describe_refusal())}
+        return {**failing, **refused, **self.service_problems}
 
     def eventual_stats(self) -> Mapping[str, int] | None:
         """Return the router's statistics if the node has eventually consistent classes or data, otherwise None."""

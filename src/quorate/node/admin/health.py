@@ -45,6 +45,7 @@ def readyz_eventual(status: NodeStatus) -> CheckResult:
     routers = [router for router in status.routers if "eventual_objects" in router.frontend]
     if not routers:
         reasons.append("this node has loaded no eventually consistent classes")
+    reasons += _schema_reasons(status)
     for router in routers:
         if not router.serving or not router.frontend["code_hash"]:
             reasons.append(f"{router.service}: {_closed_reason(router.frontend)}")
@@ -70,8 +71,18 @@ def _node_reasons(status: NodeStatus) -> list[str]:
     return reasons
 
 
+def _schema_reasons(status: NodeStatus) -> list[str]:
+    """Return why the node does not run its object code. This is the signal that stops a rollout."""
+    pending = "the object code awaits its check against the stored data, which needs a quorum"
+    return [
+        f"{router.service}: {reason}"
+        for router in status.routers
+        if (reason := pending if router.schemas.is_pending else router.describe_refusal())
+    ]
+
+
 def _not_ready_reasons(status: NodeStatus) -> list[str]:
-    reasons = _node_reasons(status)
+    reasons = _node_reasons(status) + _schema_reasons(status)
     sharded = {router.service: router for router in status.routers if router.map_version}
     if [group.service for group in status.groups] == [CLUSTER_SERVICE] and not sharded:
         reasons.append("no service runs on this node: it has just joined, or none is enabled")

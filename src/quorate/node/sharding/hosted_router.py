@@ -26,8 +26,9 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.topology import Topology
 from quorate.services.api import Frontend, FrontendConfig
+from quorate.services.common.schema_registry import SchemaChange, SchemaRegistry
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
-from quorate.services.membership.commands import FinishSlotMove
+from quorate.services.membership.commands import AnyCommand, ChangeSchemas, FinishSlotMove
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.sharding import remaining_slot_count
 from quorate.services.sharded import ShardedService
@@ -58,6 +59,7 @@ class RouterEnvironment:
     is_leaving: Callable[[], bool]
     exclusion_reason: Callable[[], str | None]
     cluster_frontend: Callable[[], ClusterFrontend | None]
+    fail: Callable[[BaseException], None]
 
 
 class HostedRouter:
@@ -86,6 +88,7 @@ class HostedRouter:
         self._replicas: dict[ShardId, tuple[NodeId, ...]] = {}
         self._incoming: dict[ShardId, tuple[NodeId, ...]] = {}
         self._next_shard = FIRST_SHARD + 1
+        self._schemas: SchemaRegistry | None = None
         if topology is not None:
             self.set_topology(topology)
         self._bound = asyncio.Event()
@@ -150,6 +153,10 @@ class HostedRouter:
         self._shard_map, self._replicas, self._next_shard = topology.shard_map, topology.replicas, topology.next_shard
         self._incoming = topology.incoming
 
+    def set_schemas(self, registry: SchemaRegistry) -> None:
+        """Use a newer registry, which may be that of a disabled service. Then call `on_topology_change`."""
+        self._schemas = registry if registry.group == self.group_id else SchemaRegistry(registry.version)
+
     def on_topology_change(self) -> None:
         if self._is_running():
             self.router.on_topology_change()
@@ -177,6 +184,7 @@ class HostedRouter:
             shards={str(shard): group for shard, group in self._shard_map.groups.items()},
             remaining_slots=remaining_slot_count(self._shard_map),
             frontend=self.router.stats(),
+            schemas=self.router.describe_schemas(),
         )
 
     def eventual_report(self) -> EventualReport | None:
@@ -214,6 +222,9 @@ class HostedRouter:
     def peers(self) -> Collection[NodeId]:
         return self._environment.peers()
 
+    def members(self) -> Sequence[NodeId]:
+        return self._environment.members()
+
     def is_leaving(self) -> bool:
         return self._environment.is_leaving()
 
@@ -236,11 +247,31 @@ class HostedRouter:
             self._environment.host.schedule()
 
     async def finish_slot_move(self, move: SlotMove) -> bool:
+        return await self._submit(FinishSlotMove(move))
+
+    def schema_registry(self) -> SchemaRegistry | None:
+        return self._schemas
+
+    async def refresh_schemas(self) -> bool:
+        frontend = self._environment.cluster_frontend()
+        if frontend is None or self._is_stopped:
+            return False
+        confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        frontend.group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result(is_confirmed))
+        return await confirmed
+
+    async def change_schemas(self, expected_version: int, change: SchemaChange) -> bool:
+        return await self._submit(ChangeSchemas(self.group_id, expected_version, change))
+
+    def fail(self, error: Exception) -> None:
+        self._environment.fail(error)
+
+    async def _submit(self, command: AnyCommand) -> bool:
         frontend = self._environment.cluster_frontend()
         if frontend is None or self._is_stopped:
             return False
         try:
-            return (await frontend.submit(FinishSlotMove(move))).problem is None
+            return (await frontend.submit(command)).problem is None
         except (ChangeRejectedError, OutcomeUnknownError):
             return False
 

@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.services.common.schema_registry import SchemaChange
 from quorate.services.common.shard_map import ShardId, SlotMove, SlotSpans
 from quorate.services.membership.directory import GroupRecord
 
@@ -282,6 +283,15 @@ class FinishRecovery(Command, frozen=True, tag="FinishRecovery"):
     lost_slots: SlotSpans = ()
 
 
+class ChangeSchemas(Command, frozen=True, tag="ChangeSchemas"):
+    """Changes the registry of schemas, unless it has changed since the node checked its code."""
+
+    group: int
+    """The group of the service's first shard."""
+    registry_version: int
+    change: SchemaChange
+
+
 AnyCommand: TypeAlias = (
     FormCluster
     | Add
@@ -309,6 +319,7 @@ AnyCommand: TypeAlias = (
     | FenceNodes
     | StartEpoch
     | FinishRecovery
+    | ChangeSchemas
 )
 
 _DECODER: Final = msgspec.msgpack.Decoder(AnyCommand)

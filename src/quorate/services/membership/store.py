@@ -12,6 +12,7 @@ The store also holds the group directory (see `group_registry`). A change of one
 other groups or the membership version. A member cannot leave while an explicit replica set lists it, and a
 membership change waits only for the explicit sets that contain a changed member. Shards are in `sharding`, and
 their recovery, which does not wait for a pending change, is in `recovery`.
+The schemas of the user's code are in `quorate.services.common.schema_registry`.
 
 A rejected command changes nothing.
 """
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import Configuration
 from quorate.services.api import SnapshotChunks
+from quorate.services.common.schema_registry import RunSchema, SchemaRegistry, SetRetirement
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
@@ -36,6 +38,7 @@ from quorate.services.membership.commands import (
     Add,
     AnyCommand,
     BindIncarnation,
+    ChangeSchemas,
     CreateGroup,
     Drain,
     DropGroup,
@@ -103,6 +106,7 @@ class _MembershipState(msgspec.Struct, frozen=True, array_like=True):
     group_versions: dict[int, int]
     directory: GroupDirectory
     sharding: ShardingState
+    schemas: SchemaRegistry
 
 
 _FORMAT: Final = 2
@@ -129,6 +133,7 @@ class ClusterStore:
         self.removed: dict[str, int] = {}
         """The permanently retired incarnations, each with the ID of the node that it belonged to."""
         self.sharding = ShardingState()
+        self.schemas = SchemaRegistry()
         shards = self._shards = ShardingCommands(self)
         registry = GroupRegistry(self, self._finish_change_if_complete, shards.on_service_dropped)
         self.group_registry: GroupRegistry = registry
@@ -160,6 +165,7 @@ class ClusterStore:
             FenceNodes: recovery.fence_nodes,
             StartEpoch: recovery.start_epoch,
             FinishRecovery: recovery.finish_recovery,
+            ChangeSchemas: self._change_schemas,
         }
 
     # --- queries -----------------------------------------------------------------------------
@@ -302,6 +308,7 @@ class ClusterStore:
             return MembershipResult(self.version, str(error))
         if self.version != version:
             self.group_registry.advance_unaffected_groups(version, members)
+        self._prune_schemas()
         return MembershipResult(self.version, None, self.serialize() != before, group)
 
     def serialize(self) -> bytes:
@@ -316,6 +323,7 @@ class ClusterStore:
             dict(sorted(self.group_versions.items())),
             self.directory,
             self.sharding,
+            self.schemas,
         )
         return msgspec.msgpack.encode(state)
 
@@ -343,6 +351,7 @@ class ClusterStore:
         self.members = {member.node: member for member in state.members}
         self.leaving = {member.node: member for member in state.leaving}
         self.removed, self.sharding = state.removed, state.sharding
+        self.schemas = state.schemas
         self.group_registry.reset(state.directory, state.group_versions)
 
     def snapshot(self) -> SnapshotChunks:
@@ -510,6 +519,24 @@ class ClusterStore:
             client_addresses=command.client_addresses,
         )
 
+    def _change_schemas(self, command: ChangeSchemas) -> None:
+        change = command.change
+        if command.registry_version != self.schemas.version:
+            raise InvalidChangeError(
+                f"the schemas are at version {self.schemas.version}, not {command.registry_version}"
+            )
+        if command.group not in self.group_versions:
+            raise InvalidChangeError(f"there is no group {command.group}")
+        if isinstance(change, RunSchema) and change.node not in self.leaving:
+            self.require_member(change.node)
+        self.schemas = self.schemas.with_change(command.group, change)
+
+    def _prune_schemas(self) -> None:
+        """Forget the schemas of a disabled service, and which schemas the former members ran."""
+        if self.schemas.group and self.directory.is_dropped(self.schemas.group):
+            self.schemas = SchemaRegistry(self.schemas.version + 1)
+        self.schemas = self.schemas.with_only_members({*self.members, *self.leaving})
+
     # --- cluster formation and recovery ------------------------------------------------------
 
     def _form(self, command: FormCluster) -> None:
@@ -535,6 +562,8 @@ class ClusterStore:
         groups = [group for group in command.groups if not directory.version or group in directory.groups]
         self._reset_members(command.cluster_id, [survivor], groups, version)
         self.removed |= removed
+        # The new cluster may be started with any code. Its shards have no fence, so they must log it again.
+        self.schemas = self.schemas.with_only_members(()).with_change(self.schemas.group, SetRetirement(None))
         self._shards.on_recovered()
         self.group_registry.on_recovered(survivor.node)
 

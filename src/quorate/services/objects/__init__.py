@@ -13,6 +13,7 @@ parts:
 - `transactions` runs transactions, with two-phase commit if they span several shards.
 - `tasks` runs scheduled calls, transactions and HTTP requests.
 - `resharding` moves slots to other shards.
+- `schemas` registers the schema of the code, and refuses code that cannot read the stored data.
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
 - `service` registers the service with a node.

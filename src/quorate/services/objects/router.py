@@ -24,6 +24,7 @@ from typing import Final, Literal, Protocol
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
+from quorate.net.wire.admin import SchemaCheck, SchemaStatus
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
@@ -72,6 +73,8 @@ from quorate.services.objects.routing.messages import (
 )
 from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
+from quorate.services.objects.schemas.scan import PartScanner
 from quorate.services.objects.shard import ShardContext, ShardFrontend
 from quorate.services.objects.store.commands import EnableOutbound, make_result_key
 from quorate.services.objects.store.store import ObjectsStore
@@ -113,8 +116,9 @@ class ObjectsRouter:
         self.locator: Final = ShardLocator(host, self._messenger)
         self._forwarder: Final = LeaderForwarder(host, self.locator, self._messenger)
         self.client: Final = ShardClient(host, self.locator, self._messenger)
+        self.schemas: Final = SchemaRegistrar(host, self._worker, PartScanner(self.locator, self.client))
         self._context: Final = ShardContext(
-            host, config, settings, self._worker, self.locator, self._forwarder, self.client, self._detach
+            host, config, settings, self._worker, self.locator, self._forwarder, self.client, self.schemas, self._detach
         )
         self._tasks: Final = BackgroundTasks()
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
@@ -311,6 +315,7 @@ class ObjectsRouter:
             self.locator.on_local_change(shard)
 
     async def start(self) -> None:
+        self.schemas.on_registry_change()
         self.eventual.start()
         await self._worker.start()
         await self.listener.start()
@@ -322,6 +327,7 @@ class ObjectsRouter:
     async def stop(self) -> None:
         for shard in self.shards.values():
             shard.has_capacity.set()
+        self.schemas.stop()
         await self.listener.stop()
         self.eventual.stop()
         self._forwarder.deadlines.close()
@@ -353,6 +359,7 @@ class ObjectsRouter:
                 self.client.on_response(sender, item)
 
     def on_topology_change(self) -> None:
+        self.schemas.on_registry_change()
         self.locator.on_topology_change()
         self._forwarder.on_topology_change()
         self.client.on_topology_change()
@@ -450,6 +457,13 @@ class ObjectsRouter:
         except TaskRequestError as error:
             return error.problem
         return None
+
+    def describe_schemas(self) -> SchemaStatus:
+        return self.schemas.describe()
+
+    async def check_schema(self, schema_json: str) -> SchemaCheck | None:
+        """Check an operator's code without deploying it. See `SchemaRegistrar.check`."""
+        return await self.schemas.check(schema_json)
 
     def data_browser(self) -> ObjectsBrowser:
         return ObjectsBrowser(self, self.lister, self._context.config.scheduler)

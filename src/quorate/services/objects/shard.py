@@ -41,6 +41,7 @@ from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, r
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, make_result_key
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
@@ -70,6 +71,7 @@ class ShardContext:
     locator: ShardLocator
     forwarder: LeaderForwarder
     client: ShardClient
+    schemas: SchemaRegistrar
     detach: Callable[[ShardFrontend], None]
     """Removes a stopping replica from the router."""
 
@@ -106,7 +108,12 @@ class ShardFrontend:
             context.config.outbound_policy,
         )
         self._sweeper: Final = Sweeper(
-            store, group, self.quota, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000
+            store,
+            group,
+            self.quota,
+            self.call_queues.is_leader,
+            context.settings.idempotency_retention_s * 1_000,
+            lambda: context.schemas.fence,
         )
         self.mover: Final = SlotMover(self, context.host, context.client, context.locator, context.config.scheduler)
         self.has_capacity: Final = asyncio.Event()

@@ -26,7 +26,6 @@ from quorate.node.disaster_recovery import (
     recover,
     restore_backup,
 )
-from quorate.node.main import read_stored_objects
 from quorate.node.replication.messages import BackupRequest, BackupStep
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
@@ -311,7 +310,6 @@ def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
     cluster.kill_all()
     with pytest.raises(RecoveryError, match=r"no data of .*shard 1 \(on nodes \d, \d, \d\)"):
         inspect_data_dir(cluster.nodes.disks[outsider])
-    assert read_stored_objects(cluster.nodes.disks[outsider]), "`quorate serve` can still check changed classes"
 
 
 def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() -> None:

@@ -603,7 +603,8 @@ class CallQueues:
             for queued in tasks:
                 self._respond(queued, wrong_shard(False))
             return
-        self.retry_batch(batch)
+        # A fence stays until the worker has learned of the retirement, or the attempt is cancelled.
+        self.retry_batch(batch, immediately=aborted.reason is not AbortReason.RETIRED_SCHEMA)
 
     def _reject_if_too_old(self, queued: QueuedCall, key: bytes) -> bool:
         if queued.result_key != key:

@@ -1,4 +1,7 @@
-"""Proposes `Sweep` commands on the leader, which delete expired request results and correct the store's clock."""
+"""Proposes `Sweep` commands on the leader, which delete expired request results and correct the store's clock.
+
+It also keeps the store's fence of retired schemas up to date.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,9 @@ from typing import Final
 import msgspec
 
 from quorate.services.api import Group, RejectReason
+from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.objects.execution.quota import Quota
-from quorate.services.objects.store.commands import Sweep, key_timestamp_ms, time_prefix
+from quorate.services.objects.store.commands import SetFence, Sweep, key_timestamp_ms, time_prefix
 from quorate.services.objects.store.store import (
     RESULT_RETENTION_MS,
     STRICT_CLOCK_SKEW_MS,
@@ -30,7 +34,13 @@ class Sweeper:
     """Proposes `Sweep` commands on the leader, which expire cached results and correct the objects store's clock."""
 
     def __init__(
-        self, store: ObjectsStore, group: Group, quota: Quota, is_leader: Callable[[], bool], retention_ms: int
+        self,
+        store: ObjectsStore,
+        group: Group,
+        quota: Quota,
+        is_leader: Callable[[], bool],
+        retention_ms: int,
+        schema_fence: Callable[[], SchemaFence],
     ) -> None:
         """`retention_ms` is how long the results of requests with opaque idempotency keys are kept."""
         self._store: Final = store
@@ -38,6 +48,7 @@ class Sweeper:
         self._quota: Final = quota
         self._is_leader: Final = is_leader
         self._retention_ms: Final = retention_ms
+        self._schema_fence: Final = schema_fence
         self._is_in_flight = False
 
     def tick(self) -> None:
@@ -45,6 +56,10 @@ class Sweeper:
         if self._is_in_flight or not self._is_leader():
             return
         store, wall_ms = self._store, self._group.wall_ms()
+        if (fence := self._schema_fence()).version > store.fence.version and (fence.parts or store.fence.parts):
+            self._is_in_flight = True
+            self._group.submit([msgspec.msgpack.encode(SetFence(fence))], [self])
+            return
         ahead_ms = store.time_ms - store.results.evicted.next_free_ms(wall_ms)
         sets_time = ahead_ms > MAX_AHEAD_MS or (store.log_time_ms > wall_ms and ahead_ms < -MAX_BEHIND_MS)
         expire_before_ms = wall_ms - self._retention_ms

@@ -17,8 +17,10 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
+from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
+from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove, SlotSpans
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
@@ -173,6 +175,20 @@ class ScannedTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     slots: tuple[tuple[int, int], ...]
 
 
+class ScanParts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=110):
+    """Asks a shard's leader to log a fence, and then which parts of schemas have data. It sends `ScannedParts`."""
+
+    parts: tuple[SchemaPart, ...]
+    fence: SchemaFence
+
+
+class ScannedParts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=110):
+    """The requested parts that have data on a shard, and the slots that the shard owned throughout its scan."""
+
+    parts: tuple[SchemaPart, ...]
+    slots: tuple[tuple[int, int], ...]
+
+
 class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """Asks an object's leader to run a scheduled call and prepare its effects. The response is a `TaskOutcome`."""
 
@@ -310,6 +326,7 @@ RequestBody: TypeAlias = (
     | ReadCall
     | ScanKeys
     | ScanTasks
+    | ScanParts
     | SubmitCommand
     | RunTask
     | FindTask
@@ -322,6 +339,7 @@ ResponseBody: TypeAlias = (
     | ReadOutcome
     | ScannedKeys
     | ScannedTasks
+    | ScannedParts
     | CommandOutcome
     | TaskOutcome
     | OfferOutcome

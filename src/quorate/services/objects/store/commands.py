@@ -10,8 +10,10 @@ import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
 from quorate.objects.protocol.request_id import request_timestamp_ms
+from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_part
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
+from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.common.shard_map import SlotMove, SlotSpans
 from quorate.services.common.table import Rows
 
@@ -38,6 +40,11 @@ def parse_object_key(key: bytes) -> ObjectName:
 def object_slot(key: bytes) -> int:
     """Return the slot of the object with this row key."""
     return key_slot(key.partition(b"\0")[2].decode(errors="replace"))
+
+
+def object_part(key: bytes, state: bytes) -> SchemaPart:
+    """Return the part of a schema that code needs to read the object with this row key and state."""
+    return state_part(key.partition(b"\0")[0].decode(errors="replace"), state)
 
 
 def make_result_key(request_id: str) -> bytes:
@@ -198,6 +205,12 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The shards that have prepared `attempt`."""
 
 
+def parts_of(commit: Commit) -> list[SchemaPart]:
+    """Return the parts of schemas that code needs to read the states and tasks that a commit stores."""
+    states = [object_part(key, state) for key, state in commit.writes if state is not None]
+    return states + [task_part(task.spec) for task in commit.tasks]
+
+
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
     """Validates a participant's part of a cross-shard commit, and locks what it reads and writes until `Resolve`.
 
@@ -272,6 +285,12 @@ class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Lets a restored cluster send outbound HTTP requests again. It does not increment the revision."""
 
 
+class SetFence(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
+    """Sets the parts of schemas for which the store rejects commits. It does not increment the revision."""
+
+    fence: SchemaFence
+
+
 class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
     """Stops granting locks in the slots of a move. It replaces any earlier `Drain`, so an empty range cancels that."""
 
@@ -291,6 +310,7 @@ class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     clock_ms: _Counter
     evicted: tuple[tuple[_Counter, _Counter], ...]
     outbound_paused: bool
+    fence: SchemaFence = SchemaFence()
 
 
 class Adopt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
@@ -341,6 +361,7 @@ Command: TypeAlias = (
     | Postpone
     | Sweep
     | EnableOutbound
+    | SetFence
     | Prepare
     | Resolve
     | Decide

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
@@ -42,6 +43,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
     ownership_version: int
     released: SlotMove | None
     recovery: RecoveryState
+    fence: SchemaFence
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):

@@ -12,7 +12,8 @@ The state consists of:
 - `tasks`, the scheduled tasks and dead letters (`task_table`);
 - `prepared` and `decisions`, the state of cross-shard transactions (`two_phase`);
 - `ownership`, the slots that the shard owns (`ownership` and `slot_moves`);
-- `recovery`, the state of the latest shard recovery (`recovery`).
+- `recovery`, the state of the latest shard recovery (`recovery`);
+- `fence`, the parts of schemas that commits must not store (`quorate.services.objects.schemas`).
 
 The store's time follows the log's timestamps, which never decrease. If a leader with a fast clock has advanced them, a
 later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains why that is safe.
@@ -29,7 +30,9 @@ from zlib import crc32
 import msgspec
 
 from quorate.common.runtime import format_version
+from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove, SlotSpans
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import (
@@ -52,6 +55,7 @@ from quorate.services.objects.store.commands import (
     Release,
     Resolve,
     RetryTask,
+    SetFence,
     SourceState,
     StoredTask,
     Sweep,
@@ -60,6 +64,7 @@ from quorate.services.objects.store.commands import (
     TaskRole,
     key_timestamp_ms,
     object_slot,
+    parts_of,
     time_prefix,
 )
 from quorate.services.objects.store.locks import LockTable, locks_of
@@ -121,6 +126,7 @@ class AbortReason(enum.Enum):
     WRONG_SHARD = "the shard does not own the slot"
     LOCKED = "a prepared transaction holds a conflicting lock, or the slot is draining"
     ATTEMPT_ABORTED = "the attempt was aborted or has passed its deadline"
+    RETIRED_SCHEMA = "a state or task belongs to a retired schema"
 
 
 class Aborted(msgspec.Struct, frozen=True, array_like=True):
@@ -163,6 +169,8 @@ class ObjectsStore:
         """Set by a restore or recovery. No outbound HTTP request is sent until an `EnableOutbound`."""
         self.outbound_resumed = False
         """Whether an `EnableOutbound` was applied since the last restore."""
+        self.fence = SchemaFence()
+        self._fenced_parts: frozenset[SchemaPart] = frozenset()
         self.locks: Final = LockTable()
         self.prepared = PreparedTransactions(self.locks, Table())
         self.decisions = Decisions()
@@ -203,6 +211,9 @@ class ObjectsStore:
             elif isinstance(command, EnableOutbound):
                 self.outbound_paused, self.outbound_resumed = False, True
                 outcomes.append(self.revision)
+            elif isinstance(command, SetFence):
+                self._advance_fence(command.fence)
+                outcomes.append(self.revision)
             elif isinstance(command, Drain | Release | Adopt | Purge):
                 outcomes.append(self._apply_move(command))
                 future_limit_key = self._future_limit_key()
@@ -218,6 +229,13 @@ class ObjectsStore:
         self.results.evict(EVICTION_BATCH_SIZE + 2 * max(len(self.results.rows) - count_before, 0), self.time_ms)
         return outcomes
 
+    def _advance_fence(self, fence: SchemaFence) -> None:
+        if fence.version > self.fence.version:
+            self._set_fence(fence)
+
+    def _set_fence(self, fence: SchemaFence) -> None:
+        self.fence, self._fenced_parts = fence, frozenset(fence.parts)
+
     def _future_limit_key(self) -> bytes:
         """Return the first result key whose timestamp is too far in the future to be accepted."""
         return time_prefix(self.time_ms + (STRICT_CLOCK_SKEW_MS if self.results.is_half_full() else MAX_CLOCK_SKEW_MS))
@@ -229,7 +247,7 @@ class ObjectsStore:
         except msgspec.MsgspecError:
             return False
         if not isinstance(command, Commit):
-            return isinstance(command, Sweep | CancelTask)
+            return isinstance(command, Sweep | CancelTask | SetFence)
         only_deletes = bool(command.writes) and all(state is None for _, state in command.writes)
         return only_deletes and not command.tasks and command.attempt is None
 
@@ -289,6 +307,8 @@ class ObjectsStore:
                 expected = self.results.revision_of(expected)
             if (0 if row is None else row[0]) != expected:
                 return Aborted(AbortReason.CONFLICT, key)
+        if self._fenced_parts and not self._fenced_parts.isdisjoint(parts_of(commit)):
+            return Aborted(AbortReason.RETIRED_SCHEMA)
         return None
 
     def _write(self, commit: Commit) -> int:
@@ -472,7 +492,7 @@ class ObjectsStore:
     def source_state(self) -> SourceState:
         """Return the state for the last `Adopt`. It must not be older than any part, because results are evicted."""
         evicted = tuple(self.results.evicted.ranges)
-        return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused)
+        return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused, self.fence)
 
     def _adopt(self, part: Adopt) -> int:
         for row in part.objects:
@@ -488,6 +508,7 @@ class ObjectsStore:
                 self.results.evicted.add(start_ms, end_ms)
             self.time_ms = self.results.evicted.next_free_ms(self.time_ms)
             self.inherit_outbound_pause(source.outbound_paused)
+            self._advance_fence(source.fence)
             self.ownership.adopt(part.move)
         self.revision += 1
         return self.revision
@@ -621,6 +642,7 @@ class ObjectsStore:
             self.ownership.version,
             self.ownership.released,
             self.recovery,
+            self.fence,
         )
         return SnapshotWriter(header, tables)
 
@@ -651,6 +673,7 @@ class ObjectsStore:
         self.shard = header.shard
         self.ownership = Ownership(header.slots, header.ownership_version, header.released)
         self.recovery = header.recovery
+        self._set_fence(header.fence)
         self.log_time_ms = header.log_time_ms
         self.clock_ms = header.clock_ms
         self.outbound_paused, self.outbound_resumed = header.outbound_paused, header.outbound_resumed
@@ -666,6 +689,7 @@ class ObjectsStore:
         again, so the new revisions do not affect it.
         """
         self.outbound_paused, self.outbound_resumed = True, False
+        self._set_fence(SchemaFence())  # The restored registry may be older, and would reuse this fence's version.
         if revision_bump:
             self.revision += revision_bump
             for key in self.objects.keys(b"", None, len(self.objects)):

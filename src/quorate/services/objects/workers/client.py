@@ -40,6 +40,8 @@ class WorkerClient:
         load.
         """
         self.loaded: Final = asyncio.Event()
+        self.on_loaded: Callable[[Catalogue], None] = self.resume
+        """Called when a worker process has loaded the code. It must call `resume` once the code has been checked."""
         self._worker: Final = worker
         self._schemas: SetSchemas | None = None
         self._last_work_id = 0
@@ -87,17 +89,21 @@ class WorkerClient:
         if self._handlers.pop(work_id, None) is not None:
             self.send(CancelWork(work_id))
 
+    def resume(self, catalogue: Catalogue) -> None:
+        """Start sending work to the loaded code, and report all work in flight as lost."""
+        self.catalogue = catalogue
+        if self._schemas is not None:
+            self.send(self._schemas)
+        self.loaded.set()
+        self._cache_entries.clear()
+        lost_handlers, self._handlers = self._handlers, {}
+        for lost_handler in lost_handlers.values():
+            lost_handler(None)
+
     def on_message(self, message: FromWorker) -> None:
-        """Pass a worker's message to its handler. A `Catalogue` reports all work in flight as lost."""
+        """Pass a worker's message to its handler."""
         if isinstance(message, Catalogue):
-            self.catalogue = message
-            if self._schemas is not None:
-                self.send(self._schemas)
-            self.loaded.set()
-            self._cache_entries.clear()
-            lost_handlers, self._handlers = self._handlers, {}
-            for lost_handler in lost_handlers.values():
-                lost_handler(None)
+            self.on_loaded(message)
             return
         handler = self._handlers.get(message.work_id)
         if handler is not None:

@@ -32,6 +32,15 @@ function leaderOf(name) {
   return groups.find((group) => group.role === "leader" && followersOf(group).length * 2 > group.voters.length) ?? null;
 }
 
+/** Return the schemas of the object code as a node reports them, or undefined if it serves no objects. */
+const schemasOf = (report) => report?.routers?.[0]?.schemas;
+
+/** Return the schemas that members run, oldest first, according to the most recent report. */
+function runningSchemas() {
+  const [newest] = Object.values(state.reports).map(schemasOf).filter(Boolean).sort((a, b) => b.version - a.version);
+  return newest?.registered.filter((schema) => schema.nodes.length) ?? [];
+}
+
 // --- health summary --------------------------------------------------------------------------------
 
 function findProblems() {
@@ -50,9 +59,12 @@ function findProblems() {
     if (report.disk_hung) problems.push(["bad", t("trouble.hung", { node })]);
     if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
     for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
+    if (schemasOf(report)?.refusal) problems.push(["bad", t("trouble.refused", { node, why: schemasOf(report).refusal })]);
     if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
     for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: nameOf(group) })]);
   }
+  const running = runningSchemas();
+  if (running.length > 1) problems.push(["warn", t("trouble.rollout", { schema: running.at(-1).number, done: running.at(-1).nodes.length, all: members.length })]);
   return problems;
 }
 
@@ -119,6 +131,7 @@ function card(member) {
   const roleLabel = report ? (ledServices.length ? t("leads", { services: list(ledServices) }) : t(member.voter ? "follows" : "learns")) : t("silent");
   const points = state.points.filter((point) => point.at >= plotStart()).map((point) => [point.at, point.nodes[member.node] ?? 0]);
   const lag = report ? lagOf(report) : 0;
+  const schemas = schemasOf(report);
   const clients = report && serversOf(report).reduce((sum, server) => sum + (server.frontend.connections ?? 0), 0);
   return make(
     "article",
@@ -135,6 +148,7 @@ function card(member) {
         metric(t("cpu"), report.cpu === undefined ? "–" : `${number(Math.round(report.cpu * 1000) / 10)} %`),
         metric(t("log"), bytes(report.wal_bytes)),
         metric(t("runs"), duration(report.uptime_s * 1000)),
+        schemas && metric(t("schema"), schemas.refusal ? t("schema.refused") : String(schemas.number ?? "–"), schemas.refusal ? "bad" : ""),
       ),
     ],
     !report && make("p", { className: "quiet" }, t("silent.text")),

@@ -1,0 +1,96 @@
+"""`quorate schema`: checks object code against a running cluster, and lists the schemas that it has registered."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+import click
+import msgspec
+
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, request_schema_check
+from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view, find_node
+from quorate.cli.common.errors import EXIT_FAILURE, CliError, UnavailableError
+from quorate.cli.common.tables import render_table
+from quorate.cli.run.serve import load_schema
+from quorate.net.wire.admin import SchemaCheck
+
+CHECK_TIMEOUT_S = 30.0
+EPILOG = """\b
+Examples:
+  quorate schema check shop.py
+  quorate schema check shop.py --endpoint 10.0.0.1:4181
+  quorate schema list
+
+A schema describes the fields of the classes, and the parameters of the methods and transactions. A node registers the
+schema of its code when it starts. See docs/guides/object-upgrades.md.
+"""
+CHECK_EPILOG = """\b
+Examples:
+  quorate schema check shop.py --endpoint 10.0.0.1:4181 && ./deploy.sh
+
+\b
+Exit codes:
+  0    the cluster would accept the code
+  1    the code is incompatible with the stored data, or cannot be loaded
+  69   the cluster could not be asked
+"""
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+@click.group(epilog=EPILOG)
+def schema() -> None:
+    """Check object code against the stored data, and list schemas."""
+
+
+@schema.command(epilog=CHECK_EPILOG)
+@click.argument("file", type=click.Path(path_type=Path))
+@json_option
+@endpoint_option
+def check(endpoints: Endpoints, file: Path, as_json: bool) -> None:
+    """Check whether a running cluster would accept the code in FILE, without deploying it.
+
+    This is the check that a node makes when it starts with FILE. It changes nothing, and it does not run upgrade().
+    """
+    result = asyncio.run(_check(endpoints, load_schema(file).to_json()))
+    if as_json:
+        _print_json(result)
+    elif not result.compatible:
+        raise CliError("\n".join([f"{file} is incompatible with the stored data:", *result.problems]))
+    else:
+        known = "has a new schema" if result.number is None else f"has schema {result.number}"
+        click.echo(f"{file} is compatible with the stored data, and {known}")
+    if not result.compatible:
+        sys.exit(EXIT_FAILURE)
+
+
+@schema.command("list", epilog=EPILOG)
+@json_option
+@endpoint_option
+def list_(endpoints: Endpoints, as_json: bool) -> None:
+    """List the registered schemas, the nodes that run them, and their retired classes and methods."""
+    registered = fetch_cluster_view(endpoints).registered_schemas()
+    if as_json:
+        _print_json({"schemas": registered})
+        return
+    rows = [
+        (str(each.number), each.digest[:12], ", ".join(map(str, each.nodes)) or "-", ", ".join(each.retired) or "-")
+        for each in registered
+    ]
+    click.echo(render_table(("SCHEMA", "DIGEST", "NODES", "RETIRED"), rows) if rows else "no schemas")
+
+
+async def _check(endpoints: Endpoints, schema_json: str) -> SchemaCheck:
+    try:
+        address, _ = await find_node(endpoints)
+        return await request_schema_check(address, endpoints.credentials, schema_json, CHECK_TIMEOUT_S)
+    except CliError as error:
+        raise UnavailableError(error.message) from error
+    except AdminRequestError as error:
+        raise UnavailableError(f"the code could not be checked: {error}") from error
+
+
+def _print_json(document: object) -> None:
+    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())

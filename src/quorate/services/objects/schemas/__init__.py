@@ -1,0 +1,17 @@
+"""Decides whether a node may run its user code, from the schemas that the cluster has registered.
+
+Every stored state and task names a *part* of a schema: a class, a method or a transaction. Code is accepted if it can
+read every part that is not retired. A node whose code cannot read some parts tries to retire them:
+
+1. It records that it no longer runs its previous schema.
+2. It scans all shards. If one of the parts has data, the code is refused, and nothing else has changed.
+3. It records a `Retirement` in the cluster group, which keeps other nodes from changing the registry.
+4. Every shard logs that it rejects commits with these parts, and is scanned again.
+5. If there is still no data, one command retires the parts and registers the schema. Otherwise the node cancels the
+   attempt, and the shards accept the parts again. If the node fails, the others cancel the attempt after a timeout.
+
+A rollback takes the same steps, and registers the older schema again under a new number.
+
+Start with `registrar`. `scan` finds the parts that have data. The replicated state is in
+`quorate.services.common.schema_registry`, and the comparison of two schemas in `quorate.objects.model.schema`.
+"""

@@ -1,0 +1,306 @@
+"""Registers the schema of a node's user code, and keeps the code from running until the cluster has accepted it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.net.wire.admin import RegisteredSchema, SchemaCheck, SchemaStatus
+from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, parse_schema
+from quorate.objects.protocol.messages import Catalogue
+from quorate.objects.protocol.schema_parts import SchemaPart
+from quorate.services.common.schema_registry import (
+    CodeRefusedError,
+    Retirement,
+    RunSchema,
+    SchemaRegistry,
+    SetRetirement,
+)
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.schemas.scan import PartScanner
+from quorate.services.objects.workers.client import WorkerClient
+from quorate.services.sharded import RouterHost
+
+_log = logging.getLogger(__name__)
+
+RETRY_DELAY_S: Final = 0.05
+MAX_RETRY_DELAY_S: Final = 1.0
+RECHECK_DELAY_S: Final = 2.0
+MAX_RECHECK_DELAY_S: Final = 60.0
+"""Refused code is checked again at growing intervals, because the data that it cannot read may be gone by then."""
+SCAN_TIMEOUT_S: Final = 60.0
+MIN_RETIREMENT_TIMEOUT_MS: Final = 3_000
+"""A `Retirement` may take this long, plus twice the duration of the first scan."""
+
+
+class SchemaRegistrar:
+    """Registers this node's schema, and tells the router which schemas the other members run.
+
+    The worker receives no work until its schema is accepted or refused.
+    """
+
+    def __init__(self, host: RouterHost, worker: WorkerClient, scanner: PartScanner) -> None:
+        self.is_refused = False
+        """Whether this node's code is loaded but must not run. The router then hands on all requests."""
+        self._host: Final = host
+        self._worker: Final = worker
+        self._scanner: Final = scanner
+        self._registry = SchemaRegistry()
+        self.fence = self._registry.fence()
+        """The fence that the leaders of shards must log."""
+        self._schemas: list[Schema] = []
+        """The parsed records of the registry."""
+        self._compared: tuple[Schema, list[Incompatibility]] | None = None
+        """The last result of `_conflicts`. It holds until a record is added, because only that retires parts."""
+        self._loaded: tuple[Catalogue, Schema] | None = None
+        self._number = 0
+        """The number of this node's schema, or 0 while it is not accepted."""
+        self._refusal: str | None = None
+        self._is_refusal_final = False
+        self._attempt: tuple[int, Retirement] | None = None
+        """The retirement that the running task has proposed, and the version that the registry would then have."""
+        self._tasks: Final = BackgroundTasks()
+        self._is_stopped = False
+        worker.on_loaded = self._on_loaded
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._tasks.cancel()
+
+    # --- queries ---------------------------------------------------------------------------------------
+
+    def newer_nodes(self) -> list[NodeId]:
+        """Return the reachable nodes that run a later schema, or any schema if this node is refused, newest first."""
+        return [node for _, node in self._newer_members() if self._host.is_connected(node)]
+
+    def is_known(self, type_name: str, method: str) -> bool:
+        """Return whether a member with a later schema has a method, even if that member is down.
+
+        An empty `type_name` asks for a transaction, and an empty `method` for the class itself.
+        """
+        schemas = [self._schemas[number - 1] for number, _ in self._newer_members()]
+        return any(each.has_function(type_name, method) if method else type_name in each.classes for each in schemas)
+
+    def _newer_members(self) -> list[tuple[int, NodeId]]:
+        registry, own_node = self._registry, self._host.node_id
+        members = [(registry.number_of(digest), node) for node, digest in registry.members.items() if node != own_node]
+        return sorted([member for member in members if member[0] > self._number], reverse=True)
+
+    async def refresh(self) -> bool:
+        """Wait until this node knows every schema that was registered before this call. Return False if that failed."""
+        return await self._host.refresh_schemas()
+
+    def describe(self) -> SchemaStatus:
+        """Return the registry and the state of this node's code, for the status document."""
+        registry = self._registry
+        registered = [
+            RegisteredSchema(
+                number,
+                record.digest,
+                tuple(registry.nodes_running(number)) if registry.number_of(record.digest) == number else (),
+                tuple(part.name for part in registry.retired if part.number == number),
+            )
+            for number, record in enumerate(registry.records, 1)
+        ]
+        return SchemaStatus(
+            version=registry.version,
+            registered=tuple(registered),
+            number=self._number or None,
+            is_pending=self._loaded is not None and not self._number and self._refusal is None,
+            refusal=self._refusal,
+            is_refusal_final=self._is_refusal_final,
+        )
+
+    async def check(self, schema_json: str) -> SchemaCheck | None:
+        """Return whether a rollout of a schema would be accepted now, or None if a group is unavailable.
+
+        Nothing is changed. The caller must set a timeout. Raises `ValueError` if the JSON is not a schema.
+        """
+        schema = parse_schema(schema_json)
+        if not await self.refresh():
+            return None
+        registry = self._registry
+        number = registry.number_of(schema.digest) or None
+        conflicts = self._conflicts(schema)
+        if number is not None and len(registry.nodes_running(number)) == len(self._host.members()):
+            return SchemaCheck(True, number)
+        # The only member stops its old code before it starts the new one.
+        running = registry if len(self._host.members()) > 1 else registry.with_only_members(())
+        problems = _find_obstacles(running, schema, conflicts)
+        if conflicts and not problems:
+            problems = _describe_stored(conflicts, await self._scanner.find_stored(_parts_of(conflicts)))
+        return SchemaCheck(not problems, number, problems)
+
+    def _conflicts(self, schema: Schema) -> list[Incompatibility]:
+        """Return the parts that a schema cannot read, except the retired ones."""
+        if self._compared is None or self._compared[0] is not schema:
+            retired = {*self._registry.retired}
+            changes = incompatible_changes(self._schemas, schema)
+            self._compared = schema, [change for change in changes if change.part not in retired]
+        return self._compared[1]
+
+    # --- events ----------------------------------------------------------------------------------------
+
+    def on_registry_change(self) -> None:
+        """Adopt the host's registry, if it is new."""
+        registry = self._host.schema_registry()
+        if registry is None or registry is self._registry or self._is_stopped:
+            return
+        previous, self._registry, self.fence = self._registry, registry, registry.fence()
+        if registry.records != previous.records:
+            self._schemas += [parse_schema(record.json) for record in registry.records[len(self._schemas) :]]
+            self._compared = None
+            self._worker.set_schemas([record.json for record in registry.records], registry.retired)
+        # The task that has begun a retirement must be left to finish it.
+        if registry.retirement is None or (registry.version, registry.retirement) != self._attempt:
+            self._restart()
+
+    def _on_loaded(self, catalogue: Catalogue) -> None:
+        """Handle the start of a worker process. A restarted one may have imported modules that have changed."""
+        if self._loaded is not None and catalogue.schema == self._loaded[0].schema:
+            self._loaded = catalogue, self._loaded[1]
+            if self._worker.catalogue is not None:
+                self._worker.resume(catalogue)
+            return
+        self._loaded = catalogue, parse_schema(catalogue.schema)
+        self._worker.catalogue, self._number, self._refusal, self._is_refusal_final = None, 0, None, False
+        self._restart()
+
+    def _restart(self) -> None:
+        """Decide from the local registry whether the code may run, and start the changes that it still needs."""
+        self._tasks.cancel()
+        self._attempt = None
+        if self._is_stopped:
+            return
+        registry, node = self._registry, self._host.node_id
+        if registry.retirement is not None:
+            self._tasks.spawn(self._cancel_retirement(registry.version, registry.retirement))
+        if self._loaded is None:
+            return
+        catalogue, schema = self._loaded
+        is_recorded = registry.members.get(node) == schema.digest
+        # A stale registry is safe here, because the shards reject every part that was retired since.
+        was_accepted = self._number > 0
+        self._number = registry.number_of(schema.digest) if is_recorded or self._is_usable(schema) else 0
+        if self._number:
+            self._refusal, self._is_refusal_final = None, False
+        if was_accepted != (self._number > 0):
+            self.is_refused = was_accepted
+            if self._number:
+                _log.info("the object code runs as schema %d", self._number)
+            self._worker.resume(catalogue)
+        if not is_recorded and registry.retirement is None and registry is self._host.schema_registry():
+            self._tasks.spawn(self._register(schema))
+
+    def _is_usable(self, schema: Schema) -> bool:
+        """Return whether a schema is registered, may write all of its parts, and can read all other data."""
+        number = self._registry.number_of(schema.digest)
+        is_complete = number > 0 and all(part.number != number for part in self._registry.retired)
+        return is_complete and not self._conflicts(schema)
+
+    # --- changes of the registry -----------------------------------------------------------------------
+
+    async def _register(self, schema: Schema) -> None:
+        """Try to register a schema, until a change of the registry cancels this task."""
+        retry_delay_s, recheck_delay_s = RETRY_DELAY_S, RECHECK_DELAY_S
+        while True:
+            problems: tuple[str, ...] = ()
+            with contextlib.suppress(TimeoutError):
+                problems = await self._try_to_register(schema)
+            if problems:
+                self._refuse(problems)
+                await asyncio.sleep(recheck_delay_s)
+                recheck_delay_s = min(2 * recheck_delay_s, MAX_RECHECK_DELAY_S)
+            else:
+                await asyncio.sleep(retry_delay_s)
+                retry_delay_s = min(2 * retry_delay_s, MAX_RETRY_DELAY_S)
+
+    async def _try_to_register(self, schema: Schema) -> tuple[str, ...]:
+        """Take the next step toward running a schema. Return why the schema is refused, if it is."""
+        host, registry, conflicts = self._host, self._registry, self._conflicts(schema)
+        run = RunSchema(host.node_id, schema.digest, "" if self._is_usable(schema) else schema.to_json())
+        if registry.retirement is not None:
+            await host.change_schemas(registry.version, SetRetirement(None))  # An earlier attempt has failed.
+        elif not conflicts:
+            await host.change_schemas(registry.version, run)
+        elif host.node_id in registry.members:
+            await host.change_schemas(registry.version, RunSchema(host.node_id, ""))
+        elif await self.refresh():
+            return _find_obstacles(registry, schema, conflicts) or await self._retire(registry.version, conflicts, run)
+        return ()
+
+    async def _retire(self, version: int, conflicts: Sequence[Incompatibility], run: RunSchema) -> tuple[str, ...]:
+        """Retire the conflicting parts and apply `run`, or return why not. Raises `TimeoutError`."""
+        host, parts = self._host, _parts_of(conflicts)
+        start_ms = host.now_ms()
+        async with asyncio.timeout(SCAN_TIMEOUT_S):
+            stored = await self._scanner.find_stored(parts)
+        if stored:
+            return _describe_stored(conflicts, stored)
+        retirement = Retirement(host.node_id, parts, MIN_RETIREMENT_TIMEOUT_MS + 2 * (host.now_ms() - start_ms))
+        self._attempt = version + 1, retirement
+        if await host.change_schemas(version, SetRetirement(retirement)) and self._registry.version == version + 1:
+            async with asyncio.timeout(retirement.timeout_ms / 1000):
+                stored = await self._scanner.find_stored(parts, self.fence)
+            await host.change_schemas(version + 1, SetRetirement(None) if stored else run)
+        return ()
+
+    async def _cancel_retirement(self, version: int, retirement: Retirement) -> None:
+        """Cancel an attempt whose node has failed, so that the shards accept its parts again."""
+        if retirement.node != self._host.node_id:
+            await asyncio.sleep(retirement.timeout_ms / 1000)
+        while not await self._host.change_schemas(version, SetRetirement(None)):  # noqa: ASYNC110
+            await asyncio.sleep(MAX_RETRY_DELAY_S)
+
+    def _refuse(self, problems: tuple[str, ...]) -> None:
+        assert self._loaded is not None
+        reason = "\n".join(problems)
+        self._is_refusal_final = not self._registry.members
+        if len(self._host.members()) == 1:
+            self._host.fail(CodeRefusedError(reason))
+            return
+        if reason != self._refusal:
+            _log.error("the object code is refused, so this node hands on all requests:\n%s", reason)
+        self._refusal, self.is_refused = reason, True
+        if self._worker.catalogue is None:
+            self._worker.resume(self._loaded[0])
+
+
+def _parts_of(conflicts: Iterable[Incompatibility]) -> tuple[SchemaPart, ...]:
+    return tuple(sorted({conflict.part for conflict in conflicts}))
+
+
+def _messages_of(conflicts: Iterable[Incompatibility]) -> tuple[str, ...]:
+    return tuple({conflict.message.strip("\n"): None for conflict in conflicts})
+
+
+def _describe_stored(conflicts: Sequence[Incompatibility], stored: set[SchemaPart]) -> tuple[str, ...]:
+    return _messages_of([conflict for conflict in conflicts if conflict.part in stored])
+
+
+def _find_obstacles(registry: SchemaRegistry, schema: Schema, conflicts: Sequence[Incompatibility]) -> tuple[str, ...]:
+    """Return why the conflicting parts cannot be retired even if they have no data.
+
+    A rollback may retire the parts of a schema that members run. Other code may not while a rollout is in progress,
+    because the second of two different rollouts would displace the first. Nor may it change such a class without a
+    migration. It may change a method or remove a class, which a rolling restart could otherwise never do.
+    """
+    if permanent := [conflict for conflict in conflicts if not conflict.can_retire]:
+        return _messages_of(permanent)
+    own_number, is_rolling_out = registry.number_of(schema.digest), len({*registry.members.values()}) > 1
+    in_use = [
+        conflict
+        for conflict in conflicts
+        if (is_rolling_out or conflict.part.name in schema.classes)
+        and registry.nodes_running(conflict.part.number)
+        and not 0 < own_number < conflict.part.number
+    ]
+    if not in_use:
+        return ()
+    nodes = sorted({node for conflict in in_use for node in registry.nodes_running(conflict.part.number)})
+    names = f"node {nodes[0]} runs" if len(nodes) == 1 else f"nodes {', '.join(map(str, nodes))} run"
+    return (*_messages_of(in_use), f"  Even if there is no such data yet, {names} code that may write it at any time.")

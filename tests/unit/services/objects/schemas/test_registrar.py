@@ -1,0 +1,296 @@
+"""Tests the registration, refusal, rollback and retirement of schemas in a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
+from quorate.net.wire.admin import SchemaCheck, SchemaStatus
+from quorate.node.admin.health import readyz
+from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
+from quorate.objects.model.loader import UserCode
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.schema_parts import SchemaPart
+from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.api import FrontendConfig
+from quorate.services.common.schema_registry import RunSchema, SchemaFence, SchemaRegistry
+from quorate.services.common.shard_map import SlotMove
+from quorate.services.membership.commands import ChangeSchemas, Remove
+from quorate.services.objects.service import make_service
+from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prepare, SetFence
+from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.sharded import Router, RouterHost
+from tests.support.objects_cluster import Cluster, NullHttpServer
+
+FIRST = """
+class Stock(quorate.Object):
+    items: int = 0
+
+    def add(self) -> int:
+        self.items += 1
+        return self.items
+
+    def add_later(self) -> None:
+        self.later(86_400).call(Stock.add, self.key)
+"""
+WITH_NOTE = FIRST + "\n    note: str = ''\n    def annotate(self) -> None: self.note = 'set'\n"
+RENAMED = FIRST.replace("items", "count")
+UPGRADE = "\n    @classmethod\n    def upgrade(cls, state, version): state['count'] = state.pop('items')\n"
+WITHOUT_UPGRADE = RENAMED.replace("Object", "Object, version=2")
+MIGRATED = WITHOUT_UPGRADE + UPGRADE
+NEW_PARAMETER = FIRST.replace("add(self)", "add(self, count: int)").replace("self.key", "self.key, 1")
+STOCK_KEY = b"stock\0apples"
+
+
+def load(source: str) -> UserCode:
+    namespace: dict[str, Any] = {}
+    exec(compile("import quorate\n" + source, "stock.py", "exec", dont_inherit=True), namespace)
+    return UserCode([namespace["Stock"]])
+
+
+class Deployment(Cluster):
+    """A cluster in which each node can be restarted with other code."""
+
+    def __init__(self, node_count: int = 3) -> None:
+        self.sources = dict.fromkeys(range(node_count), FIRST)
+
+        def create_router(host: RouterHost, config: FrontendConfig) -> Router:
+            worker = simulated_worker(load(self.sources[host.node_id]), ProcessBehavior())
+            return make_service(lambda: worker, NullHttpServer).create_router(host, config)
+
+        service = replace(make_service(lambda: pytest.fail("unused"), NullHttpServer), create_router=create_router)
+        self.simulation = Simulation(0)
+        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
+        for node in range(node_count):
+            self.boot(node)
+        self.sleep(3)
+
+    def restart(self, source: str, *nodes: int) -> None:
+        for node in nodes:
+            if self.nodes.is_up(node):
+                self.nodes.kill(node)
+            self.sources[node] = source
+            self.boot(node)
+
+    def deploy(self, source: str, *nodes: int) -> list[int | None]:
+        """Restart the nodes one at a time, and return the number of each one's schema, or None if it is refused."""
+        for node in nodes:
+            self.restart(source, node)
+            self.sleep(3)
+            assert not self.status(node).is_pending
+        return [self.status(node).number for node in nodes]
+
+    def status(self, node: int) -> SchemaStatus:
+        return self.frontend(node).describe_schemas()
+
+    def registry(self, node: int = 0) -> SchemaRegistry:
+        return self.nodes.nodes[node].members.schemas
+
+    def call(self, node: int, method: str, key: str = "apples") -> Any:
+        result = self.run(node, self.frontend(node).call(ObjectName("stock", key), method, b"{}"))
+        assert result.problem is None, result.problem
+        return json.loads(result.value)
+
+    def check(self, source: str) -> SchemaCheck:
+        result = self.run(0, self.frontend(0).check_schema(load(source).catalogue.schema))
+        assert result is not None
+        return result
+
+
+def test_schemas_are_numbered_and_the_cluster_knows_who_runs_them() -> None:
+    cluster = Deployment()
+    assert cluster.deploy(FIRST.replace("+= 1", "+= 2"), 0) == [1]
+    assert cluster.deploy(WITH_NOTE, 1) == [2]
+    assert [each.nodes for each in cluster.status(2).registered] == [(0, 2), (1,)]
+    old, new = cluster.frontend(0).schemas, cluster.frontend(1).schemas
+    assert (old.newer_nodes(), new.newer_nodes()) == ([1], [])
+    cluster.nodes.kill(1)
+    cluster.sleep(1)
+    assert not old.newer_nodes() and old.is_known("stock", "annotate") and not old.is_known("stock", "other")
+
+
+def test_refused_node_fails_readiness_and_keeps_voting() -> None:
+    cluster = Deployment()
+    cluster.call(0, "add")
+    assert cluster.deploy(RENAMED, 2) == [None]
+    is_ready, details = readyz(cluster.nodes.nodes[2].status())
+    assert not is_ready and "items: int was removed" in details["reasons"][0]
+    assert cluster.frontend(2).schemas.is_refused and [*cluster.registry().members] == [0, 1]
+    cluster.nodes.kill(1)
+    assert cluster.call(0, "add") == 2
+    assert cluster.deploy(FIRST, 2) == [1]
+    assert readyz(cluster.nodes.nodes[2].status())[0]
+
+
+@pytest.mark.parametrize("addition", ["    {}: int = 0", "    def {}(self) -> None: ..."], ids=["fields", "methods"])
+def test_only_one_of_two_concurrent_rollouts_is_accepted(addition: str) -> None:
+    cluster = Deployment()
+    cluster.restart(FIRST + addition.format("first"), 0)
+    cluster.restart(FIRST + addition.format("second"), 1)
+    cluster.sleep(10)
+    assert {cluster.status(0).number, cluster.status(1).number} == {2, None}
+    stale = ChangeSchemas(cluster.registry().group, cluster.registry().version - 1, RunSchema(0, "other", "{}"))
+    assert cluster.nodes.nodes[0].members.execute(stale).problem is not None
+
+
+def test_registered_schema_starts_without_a_quorum_and_a_new_one_waits() -> None:
+    cluster = Deployment()
+    cluster.deploy(WITH_NOTE, 2)
+    for node in range(3):
+        cluster.nodes.kill(node)
+    assert cluster.deploy(FIRST, 0) == [1]
+    assert cluster.deploy(WITH_NOTE, 0) == [2]
+    cluster.restart(WITH_NOTE + "    price: int = 0\n", 0)
+    cluster.sleep(5)
+    assert cluster.status(0).is_pending and cluster.frontend(0).catalogue is None
+    cluster.boot(1)
+    cluster.wait_until(lambda: cluster.status(0).number == 3)
+
+
+@pytest.mark.parametrize("shard_count", [1, 4])
+def test_rollback_is_accepted_until_data_needs_the_newer_schema(shard_count: int) -> None:
+    cluster = Deployment()
+    if shard_count > 1:
+        cluster.reshard(shard_count)
+    assert cluster.deploy(WITH_NOTE, 0, 1, 2) == [2, 2, 2]
+    cluster.call(0, "add")
+    assert cluster.check(FIRST) == SchemaCheck(True, 1)
+    assert cluster.deploy(FIRST, 0, 1, 2) == [3, 3, 3]
+    assert cluster.call(0, "add") == 2
+    assert cluster.deploy(WITH_NOTE, 0, 1, 2) == [4, 4, 4]
+    cluster.call(0, "annotate", "pears")
+    assert not cluster.check(FIRST).compatible
+    assert cluster.deploy(FIRST, 0) == [None]
+    cluster.call(1, "annotate", "plums")
+
+
+def test_schema_is_retired_once_it_has_no_data_and_no_member() -> None:
+    cluster = Deployment(4)
+    cluster.call(0, "add")
+    cluster.nodes.kill(3)
+    assert cluster.deploy(MIGRATED, 0, 1, 2) == [2, 2, 2]
+    cluster.call(0, "add")
+    assert cluster.deploy(WITHOUT_UPGRADE, 0) == [None]
+    assert "node 3 runs" in (cluster.status(0).refusal or "")
+    frontend = cluster.nodes.nodes[1].cluster_frontend
+    assert frontend is not None
+
+    async def remove() -> None:
+        assert (await frontend.submit(Remove(0, 3))).problem is None
+
+    cluster.run(1, remove())
+    cluster.wait_until(lambda: cluster.status(0).number == 3)
+    assert cluster.status(0).registered[0].retired == ("stock",)
+    assert cluster.call(0, "add") == 3
+
+
+def test_migration_cannot_be_dropped_while_an_old_object_remains() -> None:
+    cluster = Deployment()
+    cluster.call(0, "add")
+    cluster.deploy(MIGRATED, 0, 1, 2)
+    assert cluster.deploy(WITHOUT_UPGRADE, 0) == [None]
+    assert not cluster.registry().retired
+    cluster.call(1, "add")
+    cluster.wait_until(lambda: cluster.status(0).number == 3)
+
+
+def test_changed_parameters_are_refused_until_the_pending_task_is_gone() -> None:
+    cluster = Deployment()
+    cluster.call(0, "add_later")
+    assert cluster.deploy(NEW_PARAMETER, 0) == [None]
+    assert "Stock.add" in (cluster.status(0).refusal or "")
+    [task_id] = cluster.shard(1).store.tasks.rows.keys(b"", None, 2)
+    assert cluster.run(1, cluster.frontend(1).change_task("cancel", task_id.decode(), 5)) is None
+    cluster.wait_until(lambda: cluster.status(0).number == 2)
+
+
+def test_incompatible_code_is_accepted_if_all_nodes_restart_and_there_is_no_data() -> None:
+    cluster = Deployment()
+    assert not cluster.check(RENAMED).compatible
+    cluster.restart(RENAMED, 0, 1, 2)
+    cluster.sleep(8)
+    assert [cluster.status(node).number for node in range(3)] == [2, 2, 2]
+    cluster.call(0, "add")
+    cluster.restart(FIRST, 0, 1, 2)
+    cluster.sleep(8)
+    assert all(cluster.status(node).is_refusal_final for node in range(3))
+
+
+def test_write_between_the_scans_refuses_the_rollback() -> None:
+    cluster = Deployment()
+    cluster.deploy(WITH_NOTE, 0, 1, 2)
+    cluster.restart(FIRST, 0)
+    cluster.simulation.step_while(lambda: 0 not in cluster.routers())
+    scanner = cluster.frontend(0).schemas._scanner
+    find_stored, state = scanner.find_stored, "scanning"
+
+    async def pause_after_first_scan(*arguments: Any) -> set[SchemaPart]:
+        nonlocal state
+        stored = await find_stored(*arguments)
+        state = "paused" if state == "scanning" else state
+        while state == "paused":  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return stored
+
+    scanner.find_stored = pause_after_first_scan  # type: ignore[method-assign, assignment]
+    cluster.wait_until(lambda: state == "paused")
+    cluster.call(1, "annotate")
+    state = "resumed"
+    cluster.wait_until(lambda: cluster.status(0).refusal)
+    assert not cluster.registry().retired
+    cluster.call(1, "annotate", "pears")
+
+
+def test_fence_is_lifted_if_the_node_dies_during_a_retirement() -> None:
+    cluster = Deployment()
+    cluster.deploy(WITH_NOTE, 0, 1, 2)
+    cluster.restart(FIRST, 0)
+    cluster.simulation.step_while(lambda: not any(cluster.shard(node).store.fence.parts for node in (1, 2)))
+    cluster.nodes.kill(0)
+    assert cluster.registry(1).retirement or cluster.registry(2).retirement
+    cluster.call(1, "annotate")
+    assert cluster.registry(1).retirement is None and not cluster.registry(1).retired
+
+
+def test_schemas_survive_recovery() -> None:
+    cluster = Deployment()
+    cluster.call(0, "add")
+    cluster.sleep(1)
+    for node in range(3):
+        cluster.nodes.kill(node)
+    disk = cluster.nodes.disks[0]
+    source = inspect_data_dir(disk)
+    asyncio.run(recover(disk, source, RecoveryOptions("e" * 32, "f" * 32), "test"))
+    recovered = inspect_data_dir(disk).members.schemas
+    assert recovered.records == source.members.schemas.records != ()
+    assert not recovered.members
+
+
+def test_fence_rejects_commits_and_survives_snapshots_and_slot_moves() -> None:
+    cluster = Deployment()
+    cluster.call(0, "add")
+    row = cluster.shard(cluster.leader).store.objects.get(STOCK_KEY)
+    assert row is not None
+    commit, fence = Commit((), ((STOCK_KEY, row[1]),)), SchemaFence(5, (SchemaPart(1, "stock"),))
+
+    def apply(store: ObjectsStore, *commands: object) -> list[Any]:
+        return store.apply([msgspec.msgpack.encode(command) for command in commands], 1)
+
+    source, loaded, target = ObjectsStore(), ObjectsStore(), ObjectsStore(1)
+    apply(source, SetFence(fence), SetFence(SchemaFence(4)))
+    loader = loaded.restore()
+    for chunk in source.snapshot():
+        loader.feed(chunk)
+    loader.finish()
+    apply(target, Adopt(SlotMove(2, 0, 1, 0, SLOT_COUNT), source=source.source_state()))
+    for store in (source, loaded, target):
+        assert apply(store, commit, Prepare(Attempt(b"a", 0, 9), commit)) == [Aborted(AbortReason.RETIRED_SCHEMA)] * 2
+    assert apply(source, SetFence(SchemaFence(6)), commit) == [0, 1]
