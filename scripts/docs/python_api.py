@@ -19,6 +19,7 @@ from griffe import (
     Class,
     Docstring,
     ExprCall,
+    ExprKeyword,
     ExprName,
     ExprSubscript,
     Extension,
@@ -119,7 +120,8 @@ def unwrap(attribute: Attribute) -> Function | None:
     if not isinstance(call, ExprCall) or (wrapper := str(call.function)) not in WRAPPERS:
         return None
     assert isinstance(attribute.parent, Class)
-    class_name, _, method_name = str(call.arguments[-1]).partition(".")
+    positional = [argument for argument in call.arguments if not isinstance(argument, ExprKeyword)]
+    class_name, _, method_name = str(positional[-1]).partition(".")
     methods = public_members(attribute.module[class_name])
     # `Client.scan` is built on `scan_pages`, but it behaves like `AsyncClient.scan`.
     source = methods[attribute.name if wrapper == "blocking_page_iterator" else method_name]

@@ -99,7 +99,7 @@ class Transaction:
     ) -> None:
         self._pending_revision = pending_revision
         self._formats = formats
-        self._newer_schema: NewerSchema | None = None
+        self.newer_schema: NewerSchema | None = None  # checked by the worker, because user code can catch it
         self._read = read
         self._new_key = new_key
         self._tracked: dict[ObjectName, _TrackedObject] = {}
@@ -141,7 +141,7 @@ class Transaction:
             try:
                 tracked.default_state = tracked.encode(tracked.instance)
             except NewerSchema as error:
-                self._newer_schema = error
+                self.newer_schema = error
                 raise
         return cast("O", tracked.instance)
 
@@ -244,14 +244,10 @@ class Transaction:
             try:
                 tracked = _TrackedObject(object_type, self._formats(object_type), name, state, self._pending_revision)
             except NewerSchema as error:
-                self._newer_schema = error
+                self.newer_schema = error
                 raise
             self._tracked.setdefault(name, tracked)
         return self._tracked[name]
-
-    def newer_schema(self) -> NewerSchema | None:
-        """Return the `NewerSchema` that the function may have caught. The worker calls this, not user code."""
-        return self._newer_schema
 
     def collect_writes(self) -> tuple[ObjectWrite, ...]:
         """Return a write for each object that was changed, created or deleted. The worker calls this, not user code.

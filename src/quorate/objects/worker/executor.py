@@ -512,10 +512,10 @@ class UserCodeExecutor:
                 and self._running.get(request.work_id) is not asyncio.current_task()
             ):
                 raise  # the node cancelled this work
-            if not pending_revision.was_read and transaction.newer_schema() is None:
+            if not pending_revision.was_read and transaction.newer_schema is None:
                 self._report_error(error, request.transaction)
             result = TransactionResult(request.work_id, problem=problem_from_exception(error, request.transaction))
-        if (newer_schema := transaction.newer_schema()) is not None:
+        if (newer_schema := transaction.newer_schema) is not None:
             # The object that it could not decode counts as read, so this result names no unused prefetches.
             problem = problem_from_exception(newer_schema, request.transaction)
             self._send_to_node(TransactionResult(request.work_id, problem=problem))
