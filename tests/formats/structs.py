@@ -785,6 +785,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         token=7,
         attempt=8,
     ),
+    routing_messages.HandOver(session_id=1, step=2, work=None),
+    routing_messages.HandOverResponse(session_id=1, step=2, output=None, is_running=True),
     routing_messages.FindLeader(shard=1),
     routing_messages.FindShard(shard=1, map_version=2),
     routing_messages.ShardLocation(shard=1, replicas=(2, 3), shard_map=None),

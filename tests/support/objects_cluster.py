@@ -115,9 +115,10 @@ class Cluster:
         self.statuses: list[int | None] = [503, 200]
         """The status codes for the next outbound requests. `None` means that the server never responds."""
         self.process_behavior = ProcessBehavior()
-        code = UserCode(served)
+        self.code = UserCode(served)
+        """The code that a node loads when it starts."""
         service = make_service(
-            lambda: simulated_worker(code, self.process_behavior, self._post), NullHttpServer, settings
+            lambda: simulated_worker(self.code, self.process_behavior, self._post), NullHttpServer, settings
         )
         create_router = service.create_router
 

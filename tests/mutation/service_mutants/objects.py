@@ -14,6 +14,7 @@ _TRANSACTIONS: Final = "quorate.services.objects.transactions.executor"
 _ATTEMPT: Final = "quorate.services.objects.transactions.attempt"
 _RESULT_CACHE: Final = "quorate.services.objects.store.result_cache"
 _STORE: Final = "quorate.services.objects.store.store"
+_WORKER_CLIENT: Final = "quorate.services.objects.workers.client"
 _TABLE: Final = "quorate.services.common.table"
 
 
@@ -22,6 +23,16 @@ def _mutant(name: str, description: str, *changes: Change) -> Mutant:
 
 
 MUTANTS: Final = (
+    _mutant(
+        "old_code_rejects_newer_data",
+        "Rollouts are invisible: a node fails a request that meets newer data instead of handing it to newer code",
+        Change(_WORKER_CLIENT, 'problem.code in (NEWER_SCHEMA, "invalid")', 'problem.code == "invalid"'),
+    ),
+    _mutant(
+        "old_code_rejects_new_method",
+        "Rollouts are invisible: a node reports that a method does not exist although newer code has it",
+        Change(_WORKER_CLIENT, " or is_unknown_target(problem)", ""),
+    ),
     _mutant(
         "commit_on_changed_objects",
         "No lost updates: a commit does not compare revisions and overwrites concurrent changes",

@@ -30,6 +30,7 @@ from quorate.net.wire.zookeeper.protocol import (
     PathAndWatch,
     pack_multi,
 )
+from quorate.objects.protocol.messages import Problem
 from quorate.services.api import FrontendConfig
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
@@ -192,8 +193,12 @@ def test_objects_reads_and_writes_are_logged_as_configured(reads: bool, writes: 
     get = ("GET /jar/a", None, "unavailable")
     expected = [("POST /jar/a/put", None, "unavailable"), get, ("POST /pour", None, "unavailable")]
 
+    async def find_catalogue(name: str) -> Problem:
+        return Problem("unavailable", "Unavailable", "the code is not loaded")
+
     async def scenario() -> None:
         loading: Any = SimpleNamespace(catalogue=None, locator=None, task_manager=None, settings=ObjectsConfig())
+        loading.find_catalogue = find_catalogue
         listener = HttpListener(loading, FrontendConfig("127.0.0.1", 0, audit=sink), {"sesame": "ann"}.get)
         await listener.start()
         await listener.open()

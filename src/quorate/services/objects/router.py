@@ -57,6 +57,8 @@ from quorate.services.objects.routing.messages import (
     FindTask,
     ForwardRequest,
     ForwardResponse,
+    HandOver,
+    HandOverResponse,
     LeaderStatus,
     OfferSlots,
     PeerMessenger,
@@ -71,6 +73,7 @@ from quorate.services.objects.routing.messages import (
     SubmitCommand,
     ValidateReads,
 )
+from quorate.services.objects.routing.newer_code import NewerCodeClient, NewerCodeServer
 from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
@@ -120,6 +123,9 @@ class ObjectsRouter:
         self._context: Final = ShardContext(
             host, config, settings, self._worker, self.locator, self._forwarder, self.client, self.schemas, self._detach
         )
+        self.newer_code: Final = NewerCodeClient(host, self._messenger, self._worker, self.schemas)
+        self._worker.fallback = self.newer_code
+        self._handed_work: Final = NewerCodeServer(host, self._messenger, self._worker, lambda: self.catalogue)
         self._tasks: Final = BackgroundTasks()
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
         self.lister: Final = KeyLister(self.locator, self.client)
@@ -146,8 +152,12 @@ class ObjectsRouter:
 
     @property
     def catalogue(self) -> Catalogue | None:
-        """The classes and transactions of the user's code, or None until the code is loaded."""
-        return self._worker.catalogue
+        """The classes and transactions of the user's code, or None if the code is not loaded yet or was refused."""
+        return None if self.schemas.is_refused else self._worker.catalogue
+
+    async def find_catalogue(self, name: str) -> Catalogue | Problem:
+        """See `NewerCodeClient.find_catalogue`."""
+        return await self.newer_code.find_catalogue(name)
 
     def _only_shard(self) -> ShardFrontend | None:
         """Return the local replica if the service is not sharded. Requests then start on it instead of on a leader."""
@@ -332,6 +342,7 @@ class ObjectsRouter:
         self.eventual.stop()
         self._forwarder.deadlines.close()
         self.client.stop()
+        self.newer_code.stop()
         self._tasks.cancel()
         await self._worker.stop()
 
@@ -353,6 +364,10 @@ class ObjectsRouter:
             elif isinstance(item, ShardLocation):
                 if self.locator.on_location(item):
                     self.on_topology_change()
+            elif isinstance(item, HandOver):
+                self._handed_work.on_request(sender, item)
+            elif isinstance(item, HandOverResponse):
+                self.newer_code.on_response(item)
             elif isinstance(item, ShardRequest):
                 self.client.on_request(sender, item)
             else:
@@ -372,6 +387,7 @@ class ObjectsRouter:
     def tick(self, now_ms: int) -> None:
         self.locator.tick(now_ms)
         self._forwarder.tick(now_ms)
+        self._handed_work.tick(now_ms)
         total_bytes = self._used_bytes()
         full_peers = self.eventual.full_peers = self._full_peers()
         self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes

@@ -11,6 +11,7 @@ from quorate.client.objects.client import AsyncObjects
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
+from quorate.objects.protocol.messages import Catalogue
 from quorate.objects.protocol.session_token import parse_token
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
@@ -32,10 +33,10 @@ class Listener(HttpListener):
     def _node_urls(self) -> dict[int, str]:
         return self.site.urls
 
-    def _handle_request(self, request: Request) -> HandlerResult:
+    def _handle_request(self, request: Request, found: Catalogue | None = None) -> HandlerResult:
         if request.path.startswith("/cell"):
             self.site.receivers.append(self.node)
-        return super()._handle_request(request)
+        return super()._handle_request(request, found)
 
 
 class Site:

@@ -19,6 +19,7 @@ from quorate.lab.simulation.faults.crashes import (
     Pause,
     PowerLoss,
     PowerLossDuringIo,
+    Rollout,
 )
 from quorate.lab.simulation.faults.disks import (
     Corruption,
@@ -87,6 +88,7 @@ _ALL: tuple[Fault, ...] = (
     WriteBurst(),
     PersistentSlowDisk(),
     GroupChurn(),
+    Rollout(),
     *SHARD_FAULTS,
 )
 
@@ -103,9 +105,13 @@ RARE_PATH_ONLY_FAULTS = frozenset({"crash-during-read", "write-burst"})
 SHARDED_ONLY_FAULTS = tuple(fault.name for fault in SHARD_FAULTS)
 """Faults that are generated only for plans with several shards."""
 
+OBJECTS_ONLY_FAULTS = (Rollout.name,)
+"""Faults that are generated only for plans with the objects workload."""
+
 __all__ = [
     "FAULTS",
     "MEMBERSHIP_CHANGING_FAULTS",
+    "OBJECTS_ONLY_FAULTS",
     "RARE_PATH_ONLY_FAULTS",
     "SHARDED_ONLY_FAULTS",
     "Fault",

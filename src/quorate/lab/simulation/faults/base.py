@@ -33,6 +33,7 @@ class FaultContext:
     clients_can_restart: bool = False
     """Whether clients can be killed and restarted."""
     is_sharded: bool = False
+    has_objects: bool = False
 
     def random_injection(
         self, random: Random, fault: str, duration_range_s: tuple[float, float], target: str = "", amount: float = 0.0

@@ -1,4 +1,4 @@
-"""Faults that kill, power off, gracefully stop or pause nodes and clients."""
+"""Faults that kill, power off, gracefully stop or pause nodes and clients, or restart nodes with other code."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from random import Random
 from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
+from quorate.lab.simulation.harness.release_operator import ReleaseOperator
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.machine import Machine
 from quorate.lab.simulation.runtime.plan import Injection
@@ -140,6 +141,21 @@ class GracefulStop(Fault):
         if nodes:
             world.record_fault(injection, _format_nodes(nodes))
         return combine_undos([world.stop(node) for node in nodes])
+
+
+class Rollout(Fault):
+    """A simulator fault that deploys releases of the objects' code, with about `amount` seconds between restarts."""
+
+    name = "rollout"
+    description = "nodes restart one at a time with changed, rolled back or incompatible classes (needs objects)"
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, (20.0, 60.0), "", random.choice([0.3, 1.0, 3.0]))]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        operator = ReleaseOperator(world, world.random_for(injection), injection.amount)
+        operator.poll()
+        return operator.stop
 
 
 class Pause(Fault):

@@ -9,7 +9,9 @@ from types import MappingProxyType
 from quorate.lab.simulation.faults import FAULTS, SHARDED_ONLY_FAULTS
 from quorate.lab.simulation.runtime.plan import Injection
 
-UNTARGETED_FAULTS = frozenset({"leader-churn", "add-member", "write-burst", "group-churn", *SHARDED_ONLY_FAULTS})
+UNTARGETED_FAULTS = frozenset(
+    {"leader-churn", "add-member", "write-burst", "group-churn", "rollout", *SHARDED_ONLY_FAULTS}
+)
 """Faults that choose their own targets."""
 MIN_INTERVAL_S = 0.001
 """A fault that repeats with an interval of zero would stop virtual time from advancing."""
@@ -40,6 +42,7 @@ AMOUNT_RANGES: Mapping[str, tuple[float, float]] = MappingProxyType(
         "leader-transfer": (MIN_INTERVAL_S, 1_000.0),
         "group-churn": (MIN_INTERVAL_S, 1_000.0),
         **dict.fromkeys(SHARDED_ONLY_FAULTS, (MIN_INTERVAL_S, 1_000.0)),
+        "rollout": (0.0, 1_000.0),
         "add-member": (0.0, 1.0),
         "remove-member": (0.0, 1.0),
         "wipe": (0.0, 1.0),

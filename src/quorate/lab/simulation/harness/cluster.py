@@ -114,6 +114,11 @@ class SimulatedCluster:
         """IDs of the groups of `settings.services`."""
         self.is_sharded = settings.shards > 1
         self.disks = {node: SimulatedDisk(f"{simulation.seed}/{node}") for node in self.all_node_ids}
+        self.releases: dict[int, tuple[str, ...]] = {}
+        """The release that each node runs from its next start, unless that is the first. See `release_operator`."""
+        self.served_release: tuple[str, ...] = ()
+        """The latest release that a node has accepted and that is not rolled back, so that clients may rely on it."""
+        self.release_count = 0
         self.on_exit: Callable[[int, BaseException, bool], None] | None = None
         """Called when a node's process exits on its own, with the node, the error and whether it had started serving.
 
@@ -173,6 +178,7 @@ class SimulatedCluster:
     def start(self, node: int) -> None:
         """Boot the node's machine. The node starts serving a little later."""
         machine = self.simulation.boot(node_host(node), f"node-{node}")
+        machine.release = self.releases.get(node, ())
         machine.on_death = lambda: self._on_machine_death(node)
         self.disks[node].attach(machine)
         task = self.simulation.start(machine, self._run_startup(node, machine), "node")

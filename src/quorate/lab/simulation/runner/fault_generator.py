@@ -12,8 +12,8 @@ Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, whic
 It uses a separate random generator, so it does not affect the rest of the schedule.
 
 With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
-moved and dropped during much of the run. The faults of sharded runs last as long. With some seeds, disks hang for
-longer than a burst, or forever. All these choices also use separate random generators.
+moved and dropped during much of the run. Rollouts and the faults of sharded runs last as long. With some seeds, disks
+hang for longer than a burst, or forever. All these choices also use separate random generators.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from quorate.lab.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.faults import FAULTS, OBJECTS_ONLY_FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED_ONLY_FAULTS
 from quorate.lab.simulation.faults.base import FaultContext
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import GroupChurn
@@ -56,6 +56,8 @@ PERSISTENT_HANG_PROBABILITY = 0.15
 """The fraction of seeds in which a disk hangs forever."""
 SHARD_FAULT_PROBABILITY = 0.65
 """The fraction of sharded runs that have each of the faults in `faults.shards`."""
+OBJECTS_FAULT_PROBABILITY = 0.4
+"""The fraction of the objects workload's runs that have each of `OBJECTS_ONLY_FAULTS`."""
 RARE_SCENARIO_PROBABILITY = 0.5
 """The fraction of seeds that include a rare-path scenario."""
 RARE_SCENARIO_MIN_RUN_S = 20.0
@@ -78,6 +80,8 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
     ]
     for name in SHARDED_ONLY_FAULTS if context.is_sharded else ():
         injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
+    for name in OBJECTS_ONLY_FAULTS if context.has_objects else ():
+        injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, OBJECTS_FAULT_PROBABILITY)
     return tuple(sorted(injections, key=lambda injection: injection.at_s))
 
 
@@ -97,7 +101,7 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     """
     random = Random(f"{seed}/faults")
     lasting = (PersistentSlowDisk.name, GroupChurn.name, HungDisk.name, PersistentHungDisk.name)
-    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, *lasting}
+    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, *OBJECTS_ONLY_FAULTS, *lasting}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
     if not enabled:
         return []

@@ -183,7 +183,8 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
     setting = FaultContext(
         options.nodes, options.clients, FAULTS_START_S, options.duration_s, base_protocols, clients_can_restart
     )
-    setting = replace(setting, is_sharded=options.shards > 1)
+    has_objects = service is None and "objects" in service_names(options.service)
+    setting = replace(setting, is_sharded=options.shards > 1, has_objects=has_objects)
     faults = options.faults
     if any(quorum_sizes(name) is not None for name in protocols):
         faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)

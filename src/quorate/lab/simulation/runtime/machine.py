@@ -46,6 +46,8 @@ class Machine:
         self.is_blocked_forever = False
         self.paused_until_s = 0.0
         self.wall_offset_ms = 0
+        self.release: tuple[str, ...] = ()
+        """The release of the user's code that a node runs. See `harness.release_operator`."""
         self.on_death: Callable[[], None] | None = None
         """Called when the machine loses power through `die`, before anything else happens."""
         self.restart: Callable[[], object] | None = None

@@ -40,6 +40,7 @@ from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
     locked_reason,
+    not_run,
     outcome_unknown,
     over_quota,
     recorded,
@@ -508,6 +509,8 @@ class CallQueues:
             if len(batch.calls) > 1:
                 self._retry_unbatched(batch)
                 return
+            if response.problem is not None and response.problem.code == "unavailable":
+                failure = not_run(response.problem, batch.calls[0].is_retry)
             if not batch.calls[0].is_retry or batch.calls[0].task_id or not _is_call_failure(failure):
                 self._respond(batch.calls[0], failure)
                 self._finish_batch(batch)

@@ -22,6 +22,8 @@ R = TypeVar("R")
 
 OVER_QUOTA: Final = "OverQuota"
 """The `Problem.name` of a request that was rejected because the quota is exhausted."""
+NEEDS_NEWER_CODE: Final = "NeedsNewerCode"
+"""The `Problem.name` of a request that this node's code cannot run, while no node whose code can is reachable."""
 _OUTCOME_UNKNOWN: Final = "the request may or may not have been executed; it is safe to retry with the same request id"
 REFUSED: Final = "refused"
 """The `Problem.code` with which a node that is overloaded or not the leader makes the forwarder try again."""
@@ -160,6 +162,19 @@ def too_large(message: str) -> RequestResult:
 
 def unavailable(reason: str) -> RequestResult:
     return _error_result("unavailable", "Unavailable", f"not executed: {reason}")
+
+
+def needs_newer_code(reason: str) -> Problem:
+    advice = "retry, and check the rollout with `quorate status`"
+    message = f"this attempt was not executed: {reason}, and no node with suitable code is reachable; {advice}"
+    return Problem("unavailable", NEEDS_NEWER_CODE, message)
+
+
+def not_run(problem: Problem, in_doubt: bool) -> RequestResult:
+    """Return the error for an attempt that no worker could run. If `in_doubt`, an earlier attempt may take effect."""
+    if in_doubt:
+        return _error_result("unknown", "OutcomeUnknown", f"{problem.message}; {_OUTCOME_UNKNOWN}")
+    return RequestResult(problem=problem)
 
 
 def refused() -> RequestResult:

@@ -47,6 +47,7 @@ from msgspec.structs import replace
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import (
+    AnyResponse,
     BadRequestError,
     DeferredResponse,
     HandlerResult,
@@ -120,8 +121,10 @@ class RequestExecutor(EventualHost, Protocol):
 
     @property
     def catalogue(self) -> Catalogue | None:
-        """The classes and transactions of the user's code, or None until the code is loaded."""
+        """The classes and transactions of the user's code, or None if the code is not loaded yet or was refused."""
         ...
+
+    async def find_catalogue(self, name: str) -> Catalogue | Problem: ...
 
     @property
     def task_manager(self) -> TaskManager: ...
@@ -163,6 +166,10 @@ class RequestExecutor(EventualHost, Protocol):
         timeout_s: float = DEFAULT_TIMEOUT_S,
         caller: str | None = None,
     ) -> RequestResult: ...
+
+
+class _NeedsOtherCatalogue(Exception):
+    """Raised, before a request has any effect, if only another node's code can say how to route it."""
 
 
 class HttpListener:
@@ -257,7 +264,8 @@ class HttpListener:
             return self._other_operation
         return self._operations.get((request.method, request.path.count("/")), self._other_operation)
 
-    def _handle_request(self, request: Request) -> HandlerResult:
+    def _handle_request(self, request: Request, found: Catalogue | None = None) -> HandlerResult:
+        """Route a request by this node's catalogue, or by the one that `_handle_with_other_catalogue` has `found`."""
         try:
             if request.principal.is_observer:
                 raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
@@ -266,28 +274,35 @@ class HttpListener:
                 options = self._last_options
                 if options is None or request.headers is not options.headers:
                     options = self._last_options = CallOptions(request)
-                return self._reject_if_leaderless(request) or self._post(request, options)
+                return self._reject_if_leaderless(request) or self._post(request, options, found)
             if self._cors is not None and is_preflight(request):
                 return self._cors.preflight_response(request)
             self._check_headers(request)
             if rejection := self._reject_if_leaderless(request):
                 return rejection
             if request.path.startswith(TASKS_PATH):
-                return self._tasks.handle(request, _split_path(request.path), self._require_catalogue())
+                return self._tasks.handle(request, _split_path(request.path), self._require_catalogue(found))
             if request.method in ("GET", "HEAD"):
-                return self._get(request)
+                return self._get(request, found)
             if request.method == "DELETE":
-                return self._delete(request)
+                return self._delete(request, found)
             raise RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
+        except _NeedsOtherCatalogue as needed:
+            return self._handle_with_other_catalogue(request, needed.args[0])
         except RequestError as error:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
                 call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
                 audit.record_denial("objects", request.principal, origin, call, "unauthorized")
             if error.problem.code in ("not_found", "unsupported", "method_not_allowed"):
-                return _route_error(request, error.problem, self._executor.catalogue)
+                return _route_error(request, error.problem, found or self._executor.catalogue)
             return problem_response(error.problem)
         except BadRequestError as error:
             return problem_response(Problem("invalid", "BadRequest", str(error)))
+
+    async def _handle_with_other_catalogue(self, request: Request, name: str) -> AnyResponse:
+        found = await self._executor.find_catalogue(name)
+        response = problem_response(found) if isinstance(found, Problem) else self._handle_request(request, found)
+        return await response if isinstance(response, Awaitable) else response
 
     def _token_owner(self, request: Request) -> str | None:
         """Return the owner of the request's bearer token, or None if it has no valid token."""
@@ -418,13 +433,13 @@ class HttpListener:
 
     # --- requests ----------------------------------------------------------------------------
 
-    def _get(self, request: Request) -> HandlerResult:
+    def _get(self, request: Request, found: Catalogue | None) -> HandlerResult:
         if page := self._pages.get(request.path):
             return page
         if request.path in ("/openapi.json", "/-/nodes", "/-/shards"):
             read_query(request)
         if request.path == "/openapi.json":
-            return Response(HTTPStatus.OK, "application/json", self._require_catalogue().openapi)
+            return Response(HTTPStatus.OK, "application/json", self._require_catalogue(found).openapi)
         if request.path == "/-/nodes":
             if self._config.is_disk_hung():  # Clients use this path as the health check.
                 return _to_response(unavailable("the disk of this node is hung"))
@@ -434,7 +449,7 @@ class HttpListener:
         parts = _split_path(request.path)
         options = CallOptions(request)
         if len(parts) == 2:
-            target = _parse_target(catalogue := self._require_catalogue(), parts)
+            target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             _check_allowed(catalogue, target.type_name, "read")
             read_query(request)
             if target.type_name in catalogue.eventual:
@@ -442,7 +457,7 @@ class HttpListener:
             read_options = _parse_read_options(target.type_name, options)
             return self._submit_call(target, READ_FIELDS, False, read_options, options.timeout_s, options.token)
         if len(parts) == 1:
-            _parse_target(catalogue := self._require_catalogue(), [*parts, "-"])
+            _parse_target(catalogue := self._require_catalogue(found, parts[0]), [*parts, "-"])
             _check_allowed(catalogue, parts[0], "list")
             query = ListQuery(parts[0], request)
             if query.type_name in catalogue.eventual:
@@ -450,12 +465,12 @@ class HttpListener:
             return self._list(query, _parse_read_options(query.type_name, options), options)
         raise RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
 
-    def _post(self, request: Request, options: CallOptions) -> HandlerResult:
+    def _post(self, request: Request, options: CallOptions, found: Catalogue | None) -> HandlerResult:
         if request.query:
             read_query(request)
         parts, caller = _split_path(request.path), self._principal_of(request).name
         if len(parts) == 3 and parts[2]:
-            target = _parse_target(catalogue := self._require_catalogue(), parts)
+            target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             if parts[2][0] == "_":
                 raise RequestError(
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
@@ -467,7 +482,7 @@ class HttpListener:
             call = Call(parts[2], request.body or b"{}", options.request_id, "", caller)
             return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
-            if parts[0] not in (available := self._require_catalogue().transactions):
+            if parts[0] not in (available := self._require_catalogue(found, parts[0]).transactions):
                 raise RequestError(
                     "not_found", f"there is no transaction {parts[0]}; available: {_format_names(available)}"
                 )
@@ -505,11 +520,14 @@ class HttpListener:
             pending.resolve(_invalid_id_response(error))
         return pending
 
-    def _delete(self, request: Request) -> HandlerResult:
+    def _delete(self, request: Request, found: Catalogue | None) -> HandlerResult:
         parts = _split_path(request.path)
         if len(parts) != 2:
             raise RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
-        target, options = _parse_target(catalogue := self._require_catalogue(), parts), CallOptions(request)
+        target, options = (
+            _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts),
+            CallOptions(request),
+        )
         _check_allowed(catalogue, target.type_name, "delete")
         read_query(request)
         if target.type_name in catalogue.eventual:
@@ -563,11 +581,16 @@ class HttpListener:
             result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
         return _to_response(replace(result, value=query.encode_page(page.keys, states, page.has_more)), contexts)
 
-    def _require_catalogue(self) -> Catalogue:
-        """Return the catalogue, or raise `RequestError` if the code is not loaded."""
+    def _require_catalogue(self, found: Catalogue | None, name: str = "") -> Catalogue:
+        """Return the catalogue for a request that names this class or transaction, or raise `_NeedsOtherCatalogue`."""
+        if found is not None:
+            return found
         catalogue = self._executor.catalogue
-        if catalogue is None:
-            raise RequestError("unavailable", "this node has not loaded its classes yet; if this persists, see its log")
+        if catalogue is not None and (name in catalogue.type_names or name in catalogue.transactions):
+            return catalogue
+        is_public = bool(name) and name[0] not in "_-"
+        if catalogue is None or is_public:
+            raise _NeedsOtherCatalogue(name if is_public else "")
         return catalogue
 
 

@@ -1,7 +1,7 @@
 """The messages between the routers of two nodes.
 
-Delivery is at most once (`RouterHost.send_message`), so the sender retries. All messages other than `ForwardRequest`
-and `ForwardResponse` are sent only once the service is sharded.
+Delivery is at most once (`RouterHost.send_message`), so the sender retries. All messages other than `ForwardRequest`,
+`HandOver` and their responses are sent only once the service is sharded.
 
 To add a request between shards, define it and its response with unused tags, add them to `RequestBody` and
 `ResponseBody`, and register a handler in `ObjectsRouter`.
@@ -16,7 +16,19 @@ from typing import Final, TypeAlias
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.objects.protocol.messages import Call, ObjectName, Problem
+from quorate.objects.protocol.messages import (
+    BatchResult,
+    Call,
+    CallBatch,
+    CancelWork,
+    Catalogue,
+    ObjectName,
+    ObjectState,
+    Problem,
+    ReadObject,
+    RunTransaction,
+    TransactionResult,
+)
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
@@ -91,6 +103,26 @@ class ShardLocation(msgspec.Struct, frozen=True, array_like=True, tag=8):
     shard: ShardId
     replicas: tuple[NodeId, ...]
     shard_map: ShardMap | None
+
+
+class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
+    """Carries one step of some work to the worker of a node with newer code. See `newer_code`."""
+
+    session_id: int
+    step: int
+    work: CallBatch | RunTransaction | ObjectState | CancelWork | None
+    """None asks for the node's `Catalogue`."""
+
+
+class HandOverResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
+    """The worker's next message after a `HandOver`."""
+
+    session_id: int
+    step: int
+    output: Catalogue | BatchResult | ReadObject | TransactionResult | None
+    """None if the node cannot run the work or has lost it, unless `is_running`."""
+    is_running: bool = False
+    """Whether the step was a duplicate, and its response will follow."""
 
 
 # --- requests between shards (`shard_client`) ----------------------------------------------------------
@@ -372,6 +404,8 @@ PeerMessage: TypeAlias = (
     | LeaderStatus
     | FindShard
     | ShardLocation
+    | HandOver
+    | HandOverResponse
     | ShardRequest
     | ShardResponse
 )

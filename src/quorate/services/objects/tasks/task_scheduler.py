@@ -6,6 +6,7 @@ can detect duplicates.
 
 Each shard runs the tasks of the slots that it owns. `task_delivery` handles calls to other shards. A task that needs an
 unreachable shard is postponed without counting the attempt, so it is never abandoned and does not hold up the others.
+So is a task that needs newer code while no node that has it is reachable.
 
 A failed attempt has no effects and leaves the task pending. A separate `Postpone` then records the error, and turns the
 task into a dead letter if the failure is permanent. If the leader changes in between, the task only runs again. A
@@ -42,7 +43,13 @@ from quorate.services.api import Group, RejectReason
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
-from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_rejection, is_retryable
+from quorate.services.objects.execution.result import (
+    NEEDS_NEWER_CODE,
+    OVER_QUOTA,
+    RequestResult,
+    is_rejection,
+    is_retryable,
+)
 from quorate.services.objects.routing.messages import TaskStatus
 from quorate.services.objects.store.commands import (
     Commit,
@@ -88,8 +95,8 @@ MAX_BACKOFF_MS: Final = 3_600_000
 MAX_ATTEMPTS: Final = 36
 """With the backoff above, a task is retried for about a day."""
 MAX_MISMATCH_ATTEMPTS: Final = 9
-"""The limit for a task whose method is unknown or rejects its arguments. It lasts about nine minutes, because the
-leader may still run the old code during a rolling deployment.
+"""The limit for a task whose method is unknown or rejects its arguments. It lasts about nine minutes, which leaves
+time to deploy the code that the task needs.
 """
 MAX_ERROR_CHARS: Final = 500
 DORMANT_MARKER_DELAY_MS: Final = 3_600_000
@@ -302,6 +309,15 @@ class TaskScheduler:
         """Move a task to the end of its queue, without counting the attempt."""
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
+    def _wait_for_newer_code(self, key: bytes, reason: str) -> None:
+        """Postpone a task for half as long as it has waited so far, without counting the attempt."""
+        now_ms, task = self._group.wall_ms(), self._store.tasks.get_pending(key)
+        failure = TaskFailure(reason[:MAX_ERROR_CHARS], now_ms)
+        if task is not None and task.failure is not None and task.failure.error == failure.error:
+            failure = task.failure
+        delay_ms = min(max((now_ms - failure.time_ms) // 2, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS)
+        self._submit(key, Postpone(key.decode(), now_ms + delay_ms, False, failure))
+
     def _on_call_result(self, reset_count: int, key: bytes, task: Task, result: RequestResult) -> None:
         """Handle the result of a scheduled call or transaction. If it succeeded, its commit has removed the task."""
         if reset_count != self._reset_count:
@@ -312,6 +328,9 @@ class TaskScheduler:
                 # The task is not at fault, so it is never abandoned. It is postponed so that it does not block the
                 # others.
                 self._schedule_retry(key, task, problem.message)
+                return
+            if problem.code == "unavailable" and problem.name == NEEDS_NEWER_CODE:
+                self._wait_for_newer_code(key, problem.message)
                 return
             if is_retryable(problem):
                 is_mismatch = problem.code == "invalid" or problem.name == UNKNOWN_TARGET

@@ -37,6 +37,7 @@ from quorate.services.objects.execution.result import (
     is_retryable,
     locked_reason,
     no_quorum_reason,
+    not_run,
     outcome_unknown,
     over_quota,
     recorded,
@@ -338,6 +339,8 @@ class TransactionExecutor:
             attempt = TransactionAttempt(self._replica, self._worker, txn.coordinator, locks)
             return await self._commit(txn, attempt, TransactionResult(0, problem=size_error.problem), locks)
         assert response is not None
+        if response.problem is not None and response.problem.code == "unavailable":
+            return not_run(response.problem, txn.in_doubt)  # This is not the function's result, so it is not cached.
         if response.problem is None and (response.writes or response.tasks):
             return await self._commit(txn, attempt, response, locks)
         response = TransactionResult(response.work_id, response.value, response.problem)

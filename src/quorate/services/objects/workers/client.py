@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from quorate.objects.protocol.messages import (
+    NEWER_SCHEMA,
+    UNKNOWN_TARGET,
     BatchResult,
     Call,
     CallBatch,
@@ -15,8 +17,11 @@ from quorate.objects.protocol.messages import (
     Catalogue,
     FromWorker,
     ObjectName,
+    ObjectState,
     OutboundResult,
+    Problem,
     ReadObject,
+    RunTransaction,
     SetSchemas,
     ToWorker,
     TransactionResult,
@@ -28,7 +33,26 @@ from quorate.services.common.table import Row
 ResponseHandler: TypeAlias = Callable[[BatchResult | ReadObject | TransactionResult | OutboundResult | None], None]
 """Receives the worker's messages for one work item, or None if the worker was restarted and the work is lost."""
 
+UserWork: TypeAlias = CallBatch | RunTransaction
+WorkResult: TypeAlias = BatchResult | TransactionResult
+
 MAX_CACHE_ENTRIES: Final = 10_000
+
+
+class Fallback(Protocol):
+    """The interface of `routing.newer_code`, which runs work on another node if this node's code cannot."""
+
+    def takes_all_work(self) -> bool:
+        """Return whether this node's code must not run at all."""
+        ...
+
+    def start(self, work: UserWork, local_result: WorkResult | None) -> None:
+        """Take over a work item, and later pass its reads and its result to `WorkerClient.deliver`."""
+        ...
+
+    def receive(self, message: ObjectState | CancelWork) -> bool:
+        """Handle a message for a work item. Return False if that item was not taken over."""
+        ...
 
 
 class WorkerClient:
@@ -43,8 +67,11 @@ class WorkerClient:
         self.on_loaded: Callable[[Catalogue], None] = self.resume
         """Called when a worker process has loaded the code. It must call `resume` once the code has been checked."""
         self._worker: Final = worker
+        self.fallback: Fallback | None = None
         self._schemas: SetSchemas | None = None
         self._last_work_id = 0
+        self._local_work: dict[int, UserWork] = {}
+        """The work in flight that goes to the `fallback` if it turns out to need newer code."""
         self._handlers: dict[int, ResponseHandler] = {}
         self._cache_entries: dict[ObjectName, tuple[int, int, int]] = {}
         """For each object: the last work id sent for it, then the revision and cache tag of the state that this work
@@ -80,13 +107,27 @@ class WorkerClient:
         return self._last_work_id
 
     def send(self, message: ToWorker) -> None:
-        """Send a message to the worker, or drop it if the code is not loaded yet."""
+        """Send a message to the worker, or to the `fallback`. It is dropped if the code is not loaded yet."""
+        fallback = self.fallback
+        if fallback is not None:
+            if isinstance(message, (CallBatch, RunTransaction)) and self.catalogue is not None:
+                if fallback.takes_all_work():
+                    fallback.start(message, None)
+                    return
+                self._local_work[message.work_id] = message
+            elif isinstance(message, (ObjectState, CancelWork)) and fallback.receive(message):
+                return
+        self.send_locally(message)
+
+    def send_locally(self, message: ToWorker) -> None:
+        """Like `send`, but the work never goes to the `fallback`."""
         if self.catalogue is not None:
             self._worker.send(message)
 
     def cancel(self, work_id: int) -> None:
         """Cancel the work item if it is still in flight."""
         if self._handlers.pop(work_id, None) is not None:
+            self._local_work.pop(work_id, None)
             self.send(CancelWork(work_id))
 
     def resume(self, catalogue: Catalogue) -> None:
@@ -97,7 +138,10 @@ class WorkerClient:
         self.loaded.set()
         self._cache_entries.clear()
         lost_handlers, self._handlers = self._handlers, {}
-        for lost_handler in lost_handlers.values():
+        self._local_work.clear()
+        for work_id, lost_handler in lost_handlers.items():
+            if self.fallback is not None:
+                self.fallback.receive(CancelWork(work_id))
             lost_handler(None)
 
     def on_message(self, message: FromWorker) -> None:
@@ -105,6 +149,17 @@ class WorkerClient:
         if isinstance(message, Catalogue):
             self.on_loaded(message)
             return
+        if isinstance(message, (BatchResult, TransactionResult)):
+            work = self._local_work.pop(message.work_id, None)
+            if work is not None and self.fallback is not None and _may_need_newer_code(message):
+                if not isinstance(work, CallBatch) or not work.cache_tag:
+                    self.fallback.start(work, message)
+                    return
+                message = BatchResult(work.work_id, (), needs_state=True)  # No other worker has the state cached.
+        self.deliver(message)
+
+    def deliver(self, message: BatchResult | ReadObject | TransactionResult | OutboundResult) -> None:
+        """Pass a message from the worker or from the `fallback` to its handler."""
         handler = self._handlers.get(message.work_id)
         if handler is not None:
             if not isinstance(message, ReadObject):
@@ -162,3 +217,21 @@ class WorkerClient:
         # Later work for the same object replaces that state, so sending its tag would only cost a round trip.
         if result.cache_tag and entry is not None and entry[0] == result.work_id:
             self._cache_entries[target] = (result.work_id, revision, result.cache_tag)
+
+
+def is_unknown_target(problem: Problem) -> bool:
+    """Return whether the worker's code lacks the class, method or transaction."""
+    return problem.code == "not_found" and problem.name == UNKNOWN_TARGET
+
+
+def _is_mismatch(problem: Problem) -> bool:
+    # Arguments may be invalid only because newer code has added a parameter.
+    return problem.code in (NEWER_SCHEMA, "invalid") or is_unknown_target(problem)
+
+
+def _may_need_newer_code(result: WorkResult) -> bool:
+    if isinstance(result, BatchResult):
+        for call_result in result.results:
+            if call_result.problem is not None and _is_mismatch(call_result.problem):
+                return True
+    return result.problem is not None and _is_mismatch(result.problem)

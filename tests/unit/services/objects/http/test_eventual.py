@@ -17,6 +17,7 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, parse_client_token
+from quorate.objects.protocol.messages import Catalogue
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.requests import EventualResult, outcome_unknown
@@ -62,8 +63,8 @@ class Listener(HttpListener):
     def _node_urls(self) -> dict[int, str]:
         return self.site.urls
 
-    def _handle_request(self, request: Request) -> HandlerResult:
-        response = super()._handle_request(request)
+    def _handle_request(self, request: Request, found: Catalogue | None = None) -> HandlerResult:
+        response = super()._handle_request(request, found)
         if request.path.startswith("/cart"):
             self.site.requests.append((self.node, request))
             if self.site.loses_next_response:

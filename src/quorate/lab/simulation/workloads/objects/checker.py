@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -52,6 +52,10 @@ class ObjectsHistory:
         self.journals = JournalHistory()
         self.chores = ChoreHistory()
         self.finished_clients = 0
+        self.new_methods: Callable[[], list[str]] = list
+        """Returns the methods that rollouts have added, as soon as one node serves them."""
+        self.may_lose_code = False
+        """Whether such a method may be unknown again for a while, because that node has left."""
         self._observed: dict[str, list[tuple[float, int]]] = {}
         """For each cell, the (time, version) pairs at which any client first observed a newer version."""
 

@@ -25,7 +25,7 @@ from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KE
 from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, TASKS, Reply, Request
 from quorate.lab.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 from quorate.net.http1.client import ClientResponse
-from quorate.objects.protocol.messages import Problem
+from quorate.objects.protocol.messages import NEWER_SCHEMA, Problem
 from quorate.objects.protocol.request_id import make_request_id, request_timestamp_ms
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import PrimaryChooser
@@ -94,7 +94,7 @@ class WorkloadClient:
         """Call a random method on a random cell."""
         random = self._world.random
         key = random.choice(self.cells)
-        method = random.choice(["touch", "touch", "touch_even", "look"])
+        method = random.choice(["touch", "touch", "touch_even", "look", *self._history.new_methods()[-1:] * 3])
         record = RequestRecord(
             self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,)
         )
@@ -307,6 +307,11 @@ class WorkloadClient:
             await self._world.random.choice(self._clients).call(msgspec.msgpack.encode(request)), type=Reply
         )
         self._session_token = self._session_token.merge(reply.token)
+        if (problem := reply.problem) is not None and request.kind == "cell":
+            is_new_method = request.name in self._history.new_methods()
+            is_unknown = problem.code == "not_found" and not (is_new_method and self._history.may_lose_code)
+            if is_unknown or problem.code == NEWER_SCHEMA or problem.name in ("SchemaMismatchError", "ValidationError"):
+                self._world.fail("rollouts", f"{request.name or 'a read'} failed with a final error: {problem.message}")
         return reply
 
     # --- reads ---------------------------------------------------------------------------------
@@ -454,7 +459,8 @@ def _versions_in_refusal(problem: Problem) -> dict[str, int]:
 
 def _decode_log(read_reply: Reply) -> list[str]:
     """Return the log of a cell or journal from the response to a read."""
-    return msgspec.json.decode(read_reply.result, type=dict[str, list[str]])["log"]
+    fields = msgspec.json.decode(read_reply.result, type=dict[str, list[str] | int])
+    return next(value for value in fields.values() if isinstance(value, list))
 
 
 async def read_log(client: StateMachineClient, key: str) -> list[str]:

@@ -20,8 +20,12 @@ from quorate.errors import ObjectError
 from quorate.lab.simulation.workloads.objects.chores import ChoreLog, assign_named, do_chore
 from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SOURCE_KEY
 from quorate.lab.simulation.workloads.objects.journals import Journal, append_in_transaction, recreate, set_timer
+from quorate.lab.simulation.workloads.objects.worker_process import current_process
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
+
+LOG_FIELD: Final = "log"
+"""The field that holds the request ids. A release that renames it keeps this prefix."""
 
 
 class Refusal(ObjectError):
@@ -37,27 +41,38 @@ class FollowUp:
     after_s: float
 
 
-class Cell(Object):
-    """A test object that stores the ids of the requests that changed it."""
+class CellBase(Object):
+    """The methods of `Cell`, which stores the ids of the requests that changed it. `releases` adds the fields."""
 
-    log: list[str] = []  # noqa: RUF012, each object gets its own copy
+    def _log(self) -> list[str]:
+        log: list[str] = next(value for name, value in vars(self).items() if name.startswith(LOG_FIELD))
+        return log
 
     def touch(self, id: str, then: FollowUp | None = None) -> int:
         """Append the request id, schedule the follow-up if there is one, and return the new version."""
-        self.log.append(id)
+        self._log().append(id)
+        for name in vars(self):
+            if name.startswith("length"):
+                setattr(self, name, self.look())  # Older code must no longer rewrite this cell.
         if then is not None:
-            self.later(then.after_s).call(Cell.touch, then.key, then.id)
-        return len(self.log)
+            self.later(then.after_s).call(type(self).touch, then.key, then.id)
+        return self.look()
 
     def touch_even(self, id: str, then: FollowUp | None = None) -> int:
         """Like `touch`, but raise `Refusal` if the current version is odd."""
-        if len(self.log) % 2:
-            raise Refusal({self.key: len(self.log)})
+        if self.look() % 2:
+            raise Refusal({self.key: self.look()})
         return self.touch(id, then)
 
     def look(self) -> int:
         """Return the current version."""
-        return len(self.log)
+        return len(self._log())
+
+
+async def _get_cell(t: Transaction, key: str) -> CellBase:
+    """Read a cell as the class of this node's release."""
+    cell: CellBase = await t.get(current_process().code.object_types["cell"].cls, key)
+    return cell
 
 
 @transaction
@@ -66,11 +81,11 @@ async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], r
 
     Raise `Refusal` instead if the sum of those versions modulo `refuse` is 1.
     """
-    versions = {key: (await t.get(Cell, key)).look() for key in [*see, *touch]}
+    versions = {key: (await _get_cell(t, key)).look() for key in [*see, *touch]}
     if sum(versions.values()) % refuse == 1:
         raise Refusal(versions)
     for key in touch:
-        (await t.get(Cell, key)).touch(id)
+        (await _get_cell(t, key)).touch(id)
     return versions
 
 
@@ -80,21 +95,21 @@ async def touch_one(t: Transaction, id: str, selector: str, keys: list[str]) -> 
 
     Return the versions that both cells had before.
     """
-    version = (await t.get(Cell, selector)).look()
+    version = (await _get_cell(t, selector)).look()
     key = keys[version % len(keys)]
-    return {selector: version, key: (await t.get(Cell, key)).touch(id) - 1}
+    return {selector: version, key: (await _get_cell(t, key)).touch(id) - 1}
 
 
 @transaction
 async def bury(t: Transaction, id: str) -> int:
     """Archive the source cell's log, delete the cell and return its last version (see `deletion_checker`)."""
-    archive, source = await t.get(Cell, ARCHIVE_KEY), await t.get(Cell, SOURCE_KEY)
-    archive.log.extend([*source.log, id])
+    archive, source = await _get_cell(t, ARCHIVE_KEY), await _get_cell(t, SOURCE_KEY)
+    archive._log().extend([*source._log(), id])
     t.delete(source)
-    return len(source.log)
+    return source.look()
 
 
 DEFINITIONS: Final = (
-    *(Cell, touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate),
+    *(touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate),
     *(ChoreLog, do_chore, assign_named),
 )

@@ -50,7 +50,7 @@ def find_restore_violations(
         expected = _history_before(history, backup.started_s)
         restored = _RestoredCluster(Random(random.random()), create_service, shards.invariants.latest_time_ms)
         try:
-            restored.restore(backup)
+            restored.restore(backup, workload.world.cluster.releases.get(0, ()))
             problems = [*expected.violations(restored.read_final_logs(expected, cells))]
         except (Violation, UnhandledError, RecoveryError, CorruptBackupError) as error:
             problems = [("recovery", format_error(error))]
@@ -84,7 +84,9 @@ class _RestoredCluster:
         services = [create_service(0, StateHashChecker(self._simulation.stop))]
         self._cluster = SimulatedCluster(self._simulation, ClusterSettings(1, services))
 
-    def restore(self, backup: SavedBackup) -> None:
+    def restore(self, backup: SavedBackup, release: tuple[str, ...]) -> None:
+        """Restore the backup, and start the node with this release, which may be newer than the backup's code."""
+        self._cluster.releases[0] = release
         disk, options = self._cluster.disks[0], RecoveryOptions("e" * 32, "f" * 32, 0, self._cluster.peer_address(0))
         with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
             path = Path(directory, "backup")

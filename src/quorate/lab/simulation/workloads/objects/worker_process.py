@@ -129,6 +129,7 @@ class SimulatedProcess:
         assert isinstance(loop, SimulatedLoop)
         self.random: Final = Random(loop.machine.simulation.random.getrandbits(64))
         """The source of nondeterminism for user code."""
+        self.code: Final = code
         self._loop: Final = loop
         self._behavior: Final = behavior
         self._node_pipe: Final = node_pipe

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.simulation.harness.framed_wire import describe
+from quorate.lab.simulation.harness.release_operator import COVERAGE_KEYS, HANDED_OVER_KEY
 from quorate.lab.simulation.harness.workload import Scenario, SimulatedService, Workload
 from quorate.lab.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.workloads.objects.client import WorkloadClient, check_final_state, run_client
-from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS
+from quorate.lab.simulation.runtime.loop import SimulatedLoop
+from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
+from quorate.lab.simulation.workloads.objects.client import HISTORY_KEY, WorkloadClient, check_final_state, run_client
 from quorate.lab.simulation.workloads.objects.frontend import FramedServer
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.releases import load_release, new_methods
 from quorate.lab.simulation.workloads.objects.restores import find_restore_violations
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
@@ -23,11 +27,14 @@ from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
 
 PROCESS_BEHAVIOR: Final = ProcessBehavior(max_step_s=0.002, restart_probability=0.002)
+CODE_LOSING_FAULTS: Final = ("remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig")
+"""The faults after which the only node that ran a new release may no longer count as a member."""
 
 
-@cache
 def _load_code() -> UserCode:
-    return UserCode(DEFINITIONS)
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, SimulatedLoop)
+    return load_release(loop.machine.release)
 
 
 def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
@@ -39,6 +46,10 @@ def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedSe
 def _create_scenario(workload: Workload) -> Scenario:
     plan = workload.plan
     client_type = ShardedClient if plan.shards > 1 else WorkloadClient
+    history = workload.shared[HISTORY_KEY] = ObjectsHistory()
+    if (world := workload.world) is not None:
+        history.new_methods = lambda: new_methods(world.cluster.served_release)
+        history.may_lose_code = any(injection.fault in CODE_LOSING_FAULTS for injection in plan.injections)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
     check_restores = partial(find_restore_violations, workload, client_type.cells, _make_observed_objects)
     return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores)
@@ -53,7 +64,7 @@ OBJECTS: Final = SimulatedService(
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
-        *("dead letters retried", "tasks cancelled", "request ids replaced"),
+        *("dead letters retried", "tasks cancelled", "request ids replaced", *COVERAGE_KEYS.values(), HANDED_OVER_KEY),
     ),
     sharded_coverage=(
         *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),

@@ -1,0 +1,62 @@
+"""Builds the code of each release that `harness.release_operator` deploys, by changing the class of the cells.
+
+The requests of the workload therefore meet older and newer data, and all of its checks apply during a rollout.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+from quorate.lab.simulation.harness.release_operator import (
+    ADDED_FIELD,
+    INCOMPATIBLE,
+    NEW_METHOD,
+    RENAMED_FIELD,
+    UNSET_FIELD,
+)
+from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS, LOG_FIELD, CellBase, FollowUp
+from quorate.objects.model.loader import UserCode
+
+
+def new_methods(release: tuple[str, ...]) -> list[str]:
+    """Return the names of the methods that the release has added. They behave like `touch`."""
+    return _names(release, "touch", NEW_METHOD)
+
+
+@lru_cache(maxsize=64)
+def load_release(release: tuple[str, ...]) -> UserCode:
+    """Return the code that results from these changes, each of which is a kind and a serial number."""
+    log_fields = [LOG_FIELD, *_names(release, LOG_FIELD, RENAMED_FIELD)]
+    log_field = [*log_fields, *_names(release, LOG_FIELD, INCOMPATIBLE)][-1]
+    added_fields = [*_names(release, "length", ADDED_FIELD), *_names(release, "unset", UNSET_FIELD)]
+
+    def upgrade(cls: type, state: dict[str, Any], version: int) -> None:
+        state[log_fields[-1]] = state.pop(log_fields[version - 1])
+
+    namespace = {
+        "__module__": __name__,
+        "__annotations__": {log_field: list[str], **dict.fromkeys(added_fields, int)},
+        log_field: [],
+        **dict.fromkeys(added_fields, 0),
+        **{name: _make_method(name) for name in new_methods(release)},
+        **({"upgrade": classmethod(upgrade)} if len(log_fields) > 1 else {}),
+    }
+    cell = types.new_class("Cell", (CellBase,), {"version": len(log_fields)}, lambda body: body.update(namespace))
+    return UserCode([cell, *DEFINITIONS])
+
+
+def _names(release: tuple[str, ...], prefix: str, kind: str) -> list[str]:
+    return [f"{prefix}_{change.split()[-1]}" for change in release if change.startswith(kind)]
+
+
+def _make_method(name: str) -> Callable[..., int]:
+    def method(self: CellBase, id: str, then: FollowUp | None = None) -> int:
+        if then is not None:
+            self.later(then.after_s).call(getattr(type(self), name), then.key, then.id)
+        return self.touch(id)
+
+    method.__name__ = name
+    return method
