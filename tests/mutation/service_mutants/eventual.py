@@ -183,8 +183,8 @@ MUTANTS: Final = (
         "reset_discarded_before_all_replicas_have_it",
         "Deleted data: a replica discards a fenced writer's reset tally that another replica lacks or has exceeded",
         _SWEEPER,
-        "if not isinstance(response, ConfirmedResets) or response.members != members:\n                return False",
-        "if not isinstance(response, ConfirmedResets) or response.members != members:\n                continue",
+        "if is_merged and dot[0] != self._table.replica_id:",
+        "if dot[0] != self._table.replica_id:",
     ),
     _mutant(
         "replica_refuses_writes_while_peer_is_down",

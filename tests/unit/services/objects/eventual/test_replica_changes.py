@@ -6,9 +6,12 @@ import json
 
 import pytest
 
+from quorate.net.peer.handshake_messages import RejectionCode
+from quorate.node.admin.health import readyz_eventual
 from quorate.node.admin.shards import ShardRoutes
+from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.objects.protocol.slots import key_slot
-from quorate.services.membership.commands import Add
+from quorate.services.membership.commands import Add, Remove
 from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
 from quorate.services.objects.eventual.repair.catch_up import covers_earlier_views
 from quorate.services.objects.eventual.requests import EventualOptions, Replicas
@@ -92,6 +95,36 @@ def test_request_that_one_replica_refuses_runs_on_another(monkeypatch: pytest.Mo
         for key in KEYS[:3]:
             cluster.write(node, key, "view")
     assert [cluster.read(healthy, key)["views"] for key in KEYS[:3]] == [4, 4, 4]
+
+
+def test_removed_node_refuses_requests_after_a_restart_in_isolation() -> None:
+    cluster = EventualCluster()
+    cluster.nodes.kill(2)
+    assert cluster.run(0, cluster.nodes.nodes[0].operations.change_membership(Remove(0, 2))).rejection is None
+    cluster.wait_until(lambda: not any(cluster.nodes.nodes[node].members.leaving for node in (0, 1)))
+    cluster.boot(2)
+    with pytest.raises(RemovedFromClusterError):
+        cluster.sleep(5)
+    cluster.isolate(2)
+    cluster.restart(2)
+    problem = cluster.call(2, "ann", "view").problem
+    assert problem is not None
+    assert problem.message.startswith("not executed: node 2 was removed from the cluster")
+    assert not readyz_eventual(cluster.nodes.nodes[2].status())[0]
+
+
+def test_report_of_a_recovery_counts_only_while_the_cluster_has_no_leader() -> None:
+    cluster = EventualCluster()
+    admission = cluster.nodes.nodes[0]._admission
+    admission.on_rejected_by(2, RejectionCode.RECOVERED, "f" * 32, "a recovered cluster has a new id")
+    cluster.write(0, "ann", "view")
+    cluster.isolate(0)
+    cluster.sleep(10)
+    admission.on_rejected_by(2, RejectionCode.RECOVERED, "f" * 32, "a recovered cluster has a new id")
+    assert cluster.call(0, "ann", "view").problem is not None
+    cluster.heal()
+    cluster.wait_until(lambda: admission.exclusion_reason() is None)
+    assert cluster.write(0, "ann", "view").value == b"2"
 
 
 def view(nodes: str) -> View:

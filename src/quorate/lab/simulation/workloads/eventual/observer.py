@@ -13,6 +13,7 @@ It tells `history` where each request ran, and when replicas moved or lost their
 
 TCP loses or reorders messages only when a connection breaks, which is too rare to keep anti-entropy busy. If the faults
 `message-loss` and `reordering` are enabled, most runs therefore also lose and delay the replicas' messages.
+The boards are small, so pulls are slowed down too. Otherwise few requests would meet a replica that is still empty.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotCont
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
-from quorate.services.objects.eventual.messages import Envelope, FetchedObjects
+from quorate.services.objects.eventual.messages import Body, Envelope, FetchedObjects, SpanDescriptions
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, Patch, SetIdentity, Update, decode_record
 from quorate.services.objects.eventual.requests import EventualResult, Replicas
@@ -69,6 +70,7 @@ SNAPSHOT_CHECK_PROBABILITY: Final = 0.05
 LOSS_RATES: Final = (0.0, 0.02, 0.1)
 DELAY_RATES: Final = (0.0, 0.1, 0.4)
 MAX_DELAYS_S: Final = (0.03, 0.5, 1.5)
+MAX_PULL_DELAYS_S: Final = (0.0, 0.5, 1.5)
 COUNTED_STATS: Final = MappingProxyType(
     {"eventual_repaired_objects": "anti-entropy repairs", "eventual_read_repairs": "read repairs"}
 )
@@ -108,13 +110,16 @@ class ClusterObserver:
         self._loss_rate = random.choice(LOSS_RATES) if MessageLoss.name in plan.faults else 0.0
         self._delay_rate = random.choice(DELAY_RATES) if MessageReordering.name in plan.faults else 0.0
         self._max_delay_s, self._healed_s = random.choice(MAX_DELAYS_S), plan.duration_s
+        self._max_pull_delay_s = random.choice(MAX_PULL_DELAYS_S) if plan.faults else 0.0
         world.simulation.after(POLL_INTERVAL_S, self._poll)
 
-    def choose_delay_s(self) -> float | None:
+    def choose_delay_s(self, body: Body) -> float | None:
         """Return how long a message is held back, or None if it is lost."""
         roll = self.random.random() if self.world.simulation.now_s < self._healed_s else 1.0
         if roll < self._loss_rate:
             return None
+        if isinstance(body, SpanDescriptions) and self._max_pull_delay_s and roll < 1:
+            return self.random.uniform(0, self._max_pull_delay_s)
         return self.random.uniform(0, self._max_delay_s) if roll < self._loss_rate + self._delay_rate else 0.0
 
     def create_router(self, host: RouterHost, config: FrontendConfig) -> ObjectsRouter:
@@ -401,10 +406,11 @@ class ObservedReplica:
             return
         # A late delta is most dangerous just before the end of a pull, so deliver some of them now.
         delayed = [each for each in self._delayed if each[0] == node]
-        if delayed and isinstance(_decode_envelope(message[len(MESSAGE_PREFIX) :]).body, FetchedObjects):
+        body = _decode_envelope(message[len(MESSAGE_PREFIX) :]).body
+        if delayed and isinstance(body, FetchedObjects):
             for each in self._observer.random.sample(delayed, (len(delayed) + 1) // 2):
                 self._send_delayed(each)
-        delay_s = self._observer.choose_delay_s()
+        delay_s = self._observer.choose_delay_s(body)
         if delay_s:
             self._delayed[node, message] = None
             self.machine.loop.call_later(delay_s, self._send_delayed, (node, message))
