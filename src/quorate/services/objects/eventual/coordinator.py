@@ -84,7 +84,7 @@ class Coordinator:
         self._tasks: Final = BackgroundTasks()
         self._queues: Final = CallQueues(host, table, placement, writer, monitor, worker, self._is_over_quota)
         self._transfer: Final = Transfer(table, writer, peers)
-        self._quorums: Final = Quorums(host, table, placement, self._transfer, peers, monitor)
+        self.quorums: Final = Quorums(host, table, placement, self._transfer, peers, monitor)
         self.anti_entropy: Final = AntiEntropy(
             host, table, placement, writer, peers, monitor, config.scheduler, self._tasks
         )
@@ -126,7 +126,7 @@ class Coordinator:
         """Return a page of a class's keys after `after_key`."""
         if (problem := self._find_problem()) is not None:
             return EventualPage(problem=problem)
-        return await self._quorums.list_keys(type_name, after_key, limit, options)
+        return await self.quorums.list_keys(type_name, after_key, limit, options)
 
     def _find_problem(self) -> Problem | None:
         if not self._is_running:
@@ -145,8 +145,8 @@ class Coordinator:
         if (
             options.replicas is Replicas.ONE
             and self._placement.range_of(slot).is_local
-            and not self._quorums.is_new_replica(slot)
-            and (not options.required or self._quorums.satisfies_session(object_key(request.target), options))
+            and not self.quorums.is_new_replica(slot)
+            and (not options.required or self.quorums.satisfies_session(object_key(request.target), options))
         ):
             on_local_result = partial(self._on_local_result, request, self.table.version, deadline_s, on_result)
             operation = BuiltIn.DELETE if request.call is None else request.call
@@ -207,9 +207,9 @@ class Coordinator:
     async def _coordinate(self, request: Forward, deadline_s: float) -> EventualResult | None:
         """Run a request on the local replica. Return None if it was not executed because the slot has moved."""
         key, options, version = object_key(request.target), request.options, self.table.version
-        if options.replicas is Replicas.ONE and self._quorums.is_new_replica(object_slot(key)):
-            await self._quorums.consult(key, deadline_s)
-        if (problem := await self._quorums.gather(key, options, deadline_s)) is not None:
+        if options.replicas is Replicas.ONE and self.quorums.is_new_replica(object_slot(key)):
+            await self.quorums.consult(key, deadline_s)
+        if (problem := await self.quorums.gather(key, options, deadline_s)) is not None:
             return EventualResult(problem=problem)
         if not self._placement.range_of(object_slot(key)).is_local:
             return None
@@ -230,7 +230,7 @@ class Coordinator:
             return result
         if (reason := self._host.exclusion_reason()) is not None:
             return EventualResult(problem=outcome_unknown(reason))
-        problem = None if level is Replicas.ONE else await self._quorums.replicate(key, level, version, deadline_s)
+        problem = None if level is Replicas.ONE else await self.quorums.replicate(key, level, version, deadline_s)
         return result if problem is None else EventualResult(problem=problem, observed=result.observed)
 
     async def _forward(
@@ -279,13 +279,13 @@ class Coordinator:
         elif isinstance(body, HandedOff):
             self.anti_entropy.handoffs.on_confirmed(sender, body.handoff_id)
         elif isinstance(body, ReadReplica):
-            view = self._quorums.counted_view(object_slot(body.key))
+            view = self.quorums.counted_view(object_slot(body.key))
             state = ReplicaState(self._transfer.digest(body.key), view, tuple(self._host.peers()))
             self.peers.respond(sender, call_id, state)
         elif isinstance(body, Forward):
             self._tasks.spawn(self._serve_forwarded(sender, call_id, body))
         elif isinstance(body, ListKeys):
-            self.peers.respond(sender, call_id, self._quorums.local_keys(body))
+            self.peers.respond(sender, call_id, self.quorums.local_keys(body))
         elif isinstance(body, DescribeSpans):
             self.peers.respond(sender, call_id, describe_spans(self.table, body))
         elif isinstance(body, FetchObjects):
@@ -294,7 +294,7 @@ class Coordinator:
     async def _serve_write(self, sender: NodeId, call_id: int, request: WriteReplica) -> None:
         with suppress(LogFullError):
             if await self._transfer.merge(sender, request.digest, request.timeout_s):
-                self.peers.respond(sender, call_id, Logged(self._quorums.counted_view(object_slot(request.digest.key))))
+                self.peers.respond(sender, call_id, Logged(self.quorums.counted_view(object_slot(request.digest.key))))
 
     async def _serve_forwarded(self, sender: NodeId, call_id: int, request: Forward) -> None:
         slots, result = self._placement.range_of(key_slot(request.target.key)), None

@@ -7,6 +7,7 @@ It tells `history` where each request ran, and when replicas moved or lost their
 - a count that a replica has deleted never returns there, and a reset tally stays while anything can revive it;
 - a write to a register has a later timestamp than those that it replaces;
 - a write at level `quorum` or `all` is on that many nodes when it is acknowledged;
+- a replica counts toward quorums only once it has the quorum writes of the earlier replica sets;
 - a node drops slots only after every current replica has them;
 - a healthy replica accepts writes at level `one`, whatever happens to the network and to the other nodes;
 - in the end, the replicas are identical, former replicas hold nothing, and no needless metadata is left.
@@ -20,7 +21,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import cache, partial
+from operator import ge
 from random import Random
 from types import MappingProxyType
 from typing import Any, Final, cast
@@ -45,6 +48,7 @@ from quorate.lab.simulation.workloads.eventual.history import (
     Execution,
     Outcome,
     ReplicaSet,
+    RequestRecord,
 )
 from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS
 from quorate.lab.simulation.workloads.objects.frontend import LIST
@@ -89,6 +93,16 @@ def _contents(table: ObjectTable) -> object:
     return dict(table.rows()), contexts, table.reset_keys, table.views.ranges(), identity
 
 
+@dataclass(frozen=True, slots=True)
+class _QuorumWrite:
+    """An acknowledged write at level `quorum` or `all`, with the newest membership and placement at that time."""
+
+    request: RequestRecord
+    dot: Dot
+    versions: tuple[int, ...]
+    incarnations: frozenset[str]
+
+
 class ClusterObserver:
     """Creates the routers of a run's nodes, and compares their tables."""
 
@@ -99,6 +113,8 @@ class ClusterObserver:
         """For each node, the latest process that has loaded its table. It may be dead."""
         self.last_writes: Final[dict[tuple[str, int], tuple[bytes, Dot]]] = {}
         """The row key and the last dot of each write, by its board and the marks that it added."""
+        self._quorum_writes: dict[bytes, _QuorumWrite] = {}
+        """The latest one for each object."""
         self.last_wipe_s = 0.0
         """The last time at which a node started with an empty directory."""
         self._placement: object = None
@@ -130,6 +146,7 @@ class ClusterObserver:
         for replica in self.replicas.values():
             if replica.machine.alive:
                 replica.sample()
+                self._check_counted_slots(replica)
                 if self.random.random() < SNAPSHOT_CHECK_PROBABILITY:
                     self._check_snapshot(replica)
         self.world.simulation.after(POLL_INTERVAL_S, self._poll)
@@ -202,6 +219,29 @@ class ClusterObserver:
         count = sum(write[1] in replica.table.context_of(write[0]) for replica in self.replicas.values())
         if count < self.history.min_copies(self.history.requests[request.id], self.world.simulation.now_s):
             self.fail("quorum", f"{self.history.requests[request.id]} succeeded on only {count} replicas", node)
+        running = [replica for replica in self.replicas.values() if replica.machine.alive]
+        versions = tuple(map(max, zip(*[replica.versions() for replica in running], strict=True)))
+        incarnations = frozenset(name for replica in running for name in replica.incarnations().values())
+        self._quorum_writes[write[0]] = _QuorumWrite(
+            self.history.requests[request.id], write[1], versions, incarnations
+        )
+
+    def _check_counted_slots(self, replica: ObservedReplica) -> None:
+        """Check that a voter of a later replica set has the earlier quorum writes, unless a member has left since."""
+        node, versions, incarnations = replica.node_id, replica.versions(), {*replica.incarnations().values()}
+        for key, write in self._quorum_writes.items():
+            request = write.request
+            if request.outcome is not Outcome.DONE or self.last_wipe_s >= request.started_s:
+                continue
+            is_later = versions != write.versions and all(map(ge, versions, write.versions))
+            if not is_later or not write.incarnations <= incarnations or write.dot in replica.table.context_of(key):
+                continue
+            view = replica.router.eventual.quorums.counted_view(object_slot(key))
+            if view is None or node not in view.voters:
+                continue
+            earlier = self.history.replica_sets(request.key, request.started_s, request.ended_s)
+            if all(each.voters != tuple(view.voters) for each in earlier):
+                self.fail("quorum", f"node {node} counts toward quorums, but lacks the earlier {request}", node)
 
     def check_handoff(self, former: ObservedReplica, slots: range, contexts: list[SlotContext]) -> None:
         """Check that the current replicas have the contexts of dropped slots, unless they have lost them since."""
@@ -322,6 +362,7 @@ class ObservedReplica:
             self._observer.last_wipe_s = self.machine.true_s()
         self.directory = history.directories.setdefault(incarnation, self.directory)
         self._observer.replicas[self.node_id] = self
+        self._store = self._observer.world.cluster.nodes[self.node_id].members
         self._contexts, self._last_dot = self.table.contexts.ranges(), self.table.last_dot
         self._coverage["restarts with extra contexts"] += bool(self.table.extra_contexts)
         for key, state in self.table.rows():
@@ -333,6 +374,11 @@ class ObservedReplica:
         """Return the replicas of a slot, without the members that have never started."""
         joined, nodes = self._host.incarnations(), self._host.replicas(self._host.shard_map().owner(slot))
         return [node for node in nodes if node in joined or not joined]
+
+    def versions(self) -> tuple[int, ...]:
+        """Return the versions of the membership, the group directory and the slot map that the node has applied."""
+        store = self._store
+        return store.version, store.directory.version, 0 if store.shard_map is None else store.shard_map.version
 
     def sample(self) -> None:
         """Note the node's view of the replica sets, and whether its disk is healthy."""
