@@ -757,6 +757,24 @@ def test_eventual_view_works_without_a_quorum(make_cluster: MakeCluster, browser
     page.context.close()
 
 
+def test_summary_shows_a_rollout_and_refused_code(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+    code, source = tmp_path / "shop.py", "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n"
+    code.write_text(source)
+    cluster = start_cluster(make_cluster, code=code)
+    eventually(lambda: all(node.get_json("/readyz") for node in cluster.nodes), "all nodes are ready")
+    page = browser.new_context(locale="en-GB").new_page()
+    page.goto(f"http://{cluster.node(0).config.listen.admin}/")
+    for edited, heading in (
+        (source.replace("items", "count"), "The object code of node 2 is refused"),
+        (source + "    note: str = ''\n", "Rollout in progress: 1 of 3 nodes run schema 2"),
+    ):
+        cluster.node(2).stop()
+        code.write_text(edited)
+        cluster.start_node(cluster.node(2))
+        page.get_by_role("heading", name=heading).wait_for(timeout=READY_TIMEOUT_S * 1000)
+    page.context.close()
+
+
 def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: list[object]) -> None:
     open_view(operator, "cluster")
     process = re.search(r"^2 +.*? (\d+) +\d", up.output(), re.MULTILINE)

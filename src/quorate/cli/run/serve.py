@@ -66,7 +66,7 @@ LOAD_WARNING_DELAY_S = 10
 EPILOG = """\b
 Examples:
   quorate serve shop.py                      three local nodes on ports 8000-8002, with data in ./shop-data
-  quorate serve shop.app                     import a module by name, or use its path: shop/app.py
+  quorate serve shop.app                     load a module by name, or use its path: shop/app.py
   quorate serve shop.py --port 8100          use other ports
   quorate serve shop.py --nodes 6 --shards 16
                                              divide the objects over six nodes

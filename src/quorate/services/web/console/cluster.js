@@ -59,7 +59,7 @@ function findProblems() {
     if (report.disk_hung) problems.push(["bad", t("trouble.hung", { node })]);
     if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
     for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
-    if (schemasOf(report)?.refusal) problems.push(["bad", t("trouble.refused", { node, why: schemasOf(report).refusal })]);
+    if (schemasOf(report)?.refusal) problems.push(["bad", t("trouble.refused", { node })]);
     if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
     for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: nameOf(group) })]);
   }
