@@ -1,4 +1,4 @@
-"""Faults that reshard, move replicas, drain nodes, save backups, and interrupt two-phase commit and slot moves.
+"""Faults that reshard, move replicas, drain nodes, save backups, recover shards, and interrupt commits and moves.
 
 They occur only in runs with several shards, where each lasts through many bursts of the other faults.
 """
@@ -14,6 +14,7 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.plan import Injection
+from quorate.node.sharding.operations import ShardOperations
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import Command, Commit, Prepare, Resolve, Sweep
 
@@ -27,6 +28,11 @@ STEP_DELAYS_S = (0.0, 0.0, 0.001, 0.005)
 """The choices for the time between a step and its interruption."""
 STEP_WAIT_S = 3.0
 """If the chosen step has not occurred for this long, another one is chosen."""
+MIN_NODES_FOR_RECOVERY = 5
+"""With fewer nodes, the cluster group loses its quorum together with a shard."""
+REVISION_BUMP = 50_000
+"""More than a run writes. The checkers keep a list as long as the log."""
+RECOVERY_POLL_S = 0.5
 
 
 class _RepeatedRequest(Fault):
@@ -112,6 +118,112 @@ class DrainNode(_RepeatedRequest):
         node = random.choice(latest.sharding.draining if cancel else latest.voters)
         on_success = partial(world.record_fault, injection, f"node-{node}{' is cancelled' if cancel else ''}")
         world.shards.request(lambda operations: operations.drain(node, cancel=cancel), on_success)
+
+
+class RecoverShards(_RepeatedRequest):
+    """A simulator fault that destroys two replicas of a shard, and lets the operator run `quorate shard recover`."""
+
+    name = "shard-recovery"
+    description = "two nodes are lost for good, and their shards are recovered (needs --shards and 5 nodes)"
+    intervals_s = (2.0, 6.0)
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return super().generate(random, context) if context.nodes >= MIN_NODES_FOR_RECOVERY else []
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        nodes = [*random.choice([*world.shards.placement().values()])]
+        random.shuffle(nodes)
+        # Only the objects workload knows what a recovery may lose.
+        if world.shards.invariants.replicas and world.operator.begin_recovery(
+            nodes[:2], world.shards.groups().values()
+        ):
+            _NodeLoss(world, injection, random, nodes[:2], nodes[2:])
+
+
+class _NodeLoss:
+    """Carries out one recovery for `RecoverShards`. The operator keeps at it even after the faults have ended.
+
+    The survivors are usually cut off first, so that they miss writes, decisions and slot moves. One node restarts
+    empty at some time. The other often returns with its old data after the recovery, but clients cannot reach it.
+    """
+
+    def __init__(self, world: World, injection: Injection, random: Random, lost: list[int], others: list[int]) -> None:
+        latest = world.operator.latest_members()
+        assert latest is not None
+        self._world = world
+        self._injection = injection
+        self._random = random
+        self._lost = {node: latest.members[node].incarnation for node in lost if node in latest.members}
+        self._returning: int | None = None
+        """The node that is kept down with its old data."""
+        self._reconnect_clients: Undo = lambda: None
+        heal = self._cut([node_host(node) for node in lost], [node_host(node) for node in others])
+        world.simulation.after(random.choice([0.0, 0.05, 1.0, 3.0]), self._destroy, heal)
+
+    def _cut(self, first: list[str], second: list[str]) -> Undo:
+        return self._world.fault_state.cut([link for a in first for b in second for link in ((a, b), (b, a))])
+
+    def _destroy(self, heal: Undo) -> None:
+        world, random = self._world, self._random
+        if world.simulation.now_s >= self._injection.at_s + self._injection.for_s:
+            heal()
+            world.operator.is_recovering = False
+            return
+        world.record_fault(self._injection, f"nodes {[*self._lost]} are lost for good")
+        for node in self._lost:
+            world.simulation.after(random.uniform(0, 8), world.crash(node, power_loss=True))
+            for replicas in world.shards.invariants.replicas.values():
+                replicas.pop(node, None)
+            if self._returning is None and random.random() < 0.5:
+                self._returning = node
+                world.withheld.add(node)
+                world.operator.record_data_loss(node)
+                self._reconnect_clients = self._cut([node_host(node)], world.client_hosts())
+            else:
+                world.wipe(node)
+        heal()
+        world.simulation.after(random.uniform(0, 2), self._poll)
+
+    def _poll(self) -> None:
+        world, latest = self._world, self._world.operator.latest_members()
+        if latest is not None and latest.sharding.active_recovery is None:
+            members = latest.leaving | latest.members
+            remaining = [n for n, lost in self._lost.items() if n in members and members[n].incarnation == lost]
+            if remaining or any(world.cluster.leader(group) is None for group in world.shards.groups().values()):
+                world.shards.request(partial(self._recover, remaining))
+            if self._returning is not None and self._lost[self._returning] in latest.sharding.lost_incarnations:
+                world.coverage["lost nodes returned"] += 1
+                self._release()
+            if not remaining and all(members[node].incarnation for node in self._lost if node in members):
+                self._reconnect_clients()
+                sets = [latest.replica_set(group) for group in world.shards.groups().values()]
+                if not latest.pending_groups() and all(s and len(s.nodes) >= 3 and not s.is_changing for s in sets):
+                    world.operator.is_recovering = False
+                    return
+        world.simulation.after(RECOVERY_POLL_S, self._poll)
+
+    async def _recover(self, nodes: list[int], operations: ShardOperations) -> None:
+        plan = await operations.recover(nodes, REVISION_BUMP)
+        if plan.command is None:
+            self._world.simulation.after(0.0, self._wipe_unless_declared_lost)
+
+    def _wipe_unless_declared_lost(self) -> None:
+        """Let the nodes resync as usual, because their replicas had moved away in time."""
+        latest = self._world.operator.latest_members()
+        if (
+            self._returning is None
+            or latest is None
+            or self._lost[self._returning] in latest.sharding.lost_incarnations
+        ):
+            return
+        self._world.wipe(self._returning)
+        self._release()
+
+    def _release(self) -> None:
+        assert self._returning is not None
+        self._world.withheld.remove(self._returning)
+        self._world.hold_down(self._returning)()
+        self._returning = None
 
 
 class InterruptShardStep(Fault):
@@ -246,4 +358,4 @@ def _interrupt(world: World, victim: int, partner: int | None, random: Random) -
     return action, world.fault_state.cut([link for other in others for link in ((host, other), (other, host))])
 
 
-SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep(), Backup())
+SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep(), Backup(), RecoverShards())

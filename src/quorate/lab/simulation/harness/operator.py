@@ -5,7 +5,8 @@ running node, and they are then submitted there. The operator learns the result 
 that the nodes report.
 
 The operator also knows which failures the design guarantees to survive. At all times, in every configuration that can
-still make decisions, the voters with intact data directories must form a quorum (see `can_lose_data`).
+still make decisions, the voters with intact data directories must form a quorum (see `can_lose_data`). The only
+exception is a shard that is going to be recovered (see `begin_recovery`).
 """
 
 from __future__ import annotations
@@ -63,6 +64,8 @@ class SimulatedOperator:
     ) -> None:
         self.corrupted: dict[int, dict[str, None]] = {}
         """The corrupted files of each node, which the node may not have noticed yet."""
+        self.is_recovering = False
+        """Whether shards may lack a quorum of intact voters, so that no other node may lose its data or be removed."""
         self._directory = GroupDirectory()
         self._cluster = cluster
         self._observer = observer
@@ -178,11 +181,24 @@ class SimulatedOperator:
             target.voters.keys() - {node, *self._intact_nodes(target)} for target in targets
         ):
             return False
-        return self._is_survivable(targets, without=node)
+        return self._is_survivable(targets, without=[node])
+
+    def begin_recovery(self, nodes: Collection[int], shard_groups: Collection[int]) -> bool:
+        """Return whether all other groups survive the loss of these nodes. If so, set `is_recovering`."""
+        latest = self.latest_members()
+        if latest is None or latest.pending_groups() or self._pending_changes or self.corrupted:
+            return False
+        target = latest.target_configuration()
+        if len(self._intact_nodes(target)) < len(latest.members) or not self._is_survivable(
+            [target], nodes, shard_groups
+        ):
+            return False
+        self.is_recovering = True
+        return True
 
     def reserve_replica_set(self, nodes: Collection[int]) -> bool:
         """Return whether a replica set would have a quorum of intact voters. If so, keep it intact until released."""
-        if not all(self._has_intact_quorum(_restrict(target, nodes), None) for target in self._possible_targets()):
+        if not all(self._has_intact_quorum(_restrict(target, nodes), ()) for target in self._possible_targets()):
             return False
         self._requested_sets.append(nodes)
         return True
@@ -197,9 +213,15 @@ class SimulatedOperator:
         targets = [pending.target for pending in self._pending_changes]
         return targets if latest is None else [*targets, latest.target_configuration()]
 
-    def _is_survivable(self, targets: list[Configuration], without: int | None) -> bool:
+    def _is_survivable(
+        self, targets: list[Configuration], without: Collection[int], ignored: Collection[int] = ()
+    ) -> bool:
         """Return whether every group has a quorum of intact voters now, and in each of the membership's `targets`."""
+        if self.is_recovering:
+            return False
         directory = self.latest_directory()
+        for group_id in ignored:
+            directory = directory.without(group_id)
         node_sets = [*self._requested_sets, *(replica_set.nodes for replica_set in directory.replica_sets().values())]
         configurations = [*targets, *(_restrict(target, nodes) for target in targets for nodes in node_sets)]
         for group_id, group in self._observer.groups.items():
@@ -212,8 +234,8 @@ class SimulatedOperator:
         ]
         return all(self._has_intact_quorum(configuration, without) for configuration in configurations)
 
-    def _has_intact_quorum(self, configuration: Configuration, without: int | None) -> bool:
-        intact = [node for node in self._intact_nodes(configuration) if node != without]
+    def _has_intact_quorum(self, configuration: Configuration, without: Collection[int]) -> bool:
+        intact = [node for node in self._intact_nodes(configuration) if node not in without]
         return bool(configuration.voters) and configuration.quorum().is_quorum(intact)
 
     def _intact_nodes(self, configuration: Configuration) -> list[int]:
@@ -269,7 +291,7 @@ class SimulatedOperator:
             target = Configuration.make(
                 store.version, {voter: store.members[voter].incarnation for voter in verdict.after.voters}
             )
-            if len(target.voters) < MIN_VOTERS or not self._is_survivable([target], None):
+            if len(target.voters) < MIN_VOTERS or not self._is_survivable([target], ()):
                 return
             self._pending_changes.append(_PendingRemoval(store.version, target))
         frontend.submit(change).add_done_callback(self._on_change_result)

@@ -49,6 +49,10 @@ class ShardOperator:
     ) -> None:
         self.invariants: Final = ShardInvariants(coverage, on_violation)
         self.backups: Final[list[SavedBackup]] = []
+        self.invariants.now_s = lambda: cluster.simulation.now_s
+        self.invariants.holders = lambda shard: (
+            operator.latest_directory().replica_sets()[self.groups()[shard]].replica_ids
+        )
         self._cluster = cluster
         self._operator = operator
         self._groups = groups
@@ -162,6 +166,9 @@ class ShardOperator:
         shard_map, directory = self.shard_map(), self._operator.latest_directory()
         if shard_map is None:
             return "the first reshard has not started"
+        latest = self._operator.latest_members()
+        if latest is not None and latest.sharding.active_recovery is not None:
+            return f"{latest.sharding.active_recovery} has not finished"
         if (move := shard_map.next_move()) is not None:
             return f"the reshard has not finished {move}"
         for shard, slot_count in shard_map.slot_counts().items():

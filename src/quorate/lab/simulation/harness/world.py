@@ -84,6 +84,8 @@ class World:
         self.shards = ShardOperator(cluster, self.operator, self.groups, self.coverage, on_violation)
         self.on_violation = on_violation
         self.injection_count = 0
+        self.withheld: set[int] = set()
+        """The nodes that must stay down even after `heal`, because they are being declared lost."""
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
         """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""
         self._last_id = 0
@@ -361,7 +363,8 @@ class World:
             self._start_unless_held(node)
 
     def _start_unless_held(self, node: int) -> None:
-        if not self._holds[node] and node in self.in_service and not self.cluster.is_up(node):
+        is_held = bool(self._holds[node]) or node in self.withheld
+        if not is_held and node in self.in_service and not self.cluster.is_up(node):
             self.coverage["restarts"] += 1
             self._start(node)
 

@@ -233,6 +233,11 @@ class GroupInvariants:
             self._check_entry(node, entry, prev_term)
             prev_term = entry.term
 
+    def begin_after(self, snapshot: CompactedThrough) -> None:
+        """Treat a snapshot as committed, because a recovered shard starts from it. Call this before `on_start`."""
+        self.committed = [Entry(snapshot.index, snapshot.term, b"")] * snapshot.index
+        self._commit_terms = [snapshot.term] * snapshot.index
+
     def on_disk_corrupted(self, node: NodeId) -> None:
         """Skip the node's next recovery check, because its disk has lost or is about to lose durable data."""
         view = self.views.get(node)

@@ -72,6 +72,8 @@ class InvariantObserver:
         self.groups: dict[int, GroupInvariants] = {}
         """The checker of each group that some node has hosted so far."""
         self._protocol_checkers: dict[int, ProtocolInvariants] = {}
+        self._earlier_epochs: dict[int, list[tuple[int, GroupCheckers]]] = {}
+        """For each recovered shard, the checkers of its earlier epochs, with the replica ID that ended each."""
         self.message_faults = message_faults
         self.trace = trace
         self.violation: Violation | None = None
@@ -103,6 +105,20 @@ class InvariantObserver:
         if group_id not in self.groups:
             self.groups[group_id], self._protocol_checkers[group_id] = create_checkers(protocol_name, self._voters)
         return self.groups[group_id], self._protocol_checkers[group_id]
+
+    def checkers_of(self, config: ReplicaConfig, recovered: RecoveredState, protocol_name: str) -> GroupCheckers:
+        """Return the checkers for a replica that is starting. Each epoch of a recovered shard has its own."""
+        group_id, replica_id = config.group_id, split_identity(config.incarnation)[1]
+        checkers, earlier = self.checkers_for(group_id, protocol_name), self._earlier_epochs.setdefault(group_id, [])
+        for end_id, earlier_checkers in earlier:
+            if replica_id < end_id:
+                return earlier_checkers
+        is_source = replica_id > 0 and config.initial_configuration.voters == {config.node_id: config.incarnation}
+        if is_source and (not earlier or earlier[-1][0] < replica_id):
+            earlier.append((replica_id, checkers))
+            checkers = create_checkers(protocol_name, self._voters, recovered.compacted)
+            self.groups[group_id], self._protocol_checkers[group_id] = checkers
+        return checkers
 
     def on_disk_corrupted(self, node: NodeId) -> None:
         """Skip the node's next recovery check, because a fault destroyed data that it had synced."""
@@ -159,8 +175,8 @@ def _wrap_protocol(protocol: ConsensusProtocol, start: _NodeStart) -> ConsensusP
     """Return a copy of `protocol` that builds observed replicas."""
 
     def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
-        group_id, observer = config.group_id, start.observer
-        checkers = observer.checkers_for(group_id, protocol.name)
+        observer = start.observer
+        checkers = observer.checkers_of(config, recovered, protocol.name)
         if observer.violation is None:
             try:
                 checkers[0].on_start(start.node, recovered, now_ms, config.initial_configuration, config.incarnation)

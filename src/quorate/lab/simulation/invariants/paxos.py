@@ -87,7 +87,7 @@ class PaxosInvariants:
     def __init__(self, group: PaxosGroupInvariants) -> None:
         self.counts = dict.fromkeys(COVERAGE_KEYS, 0)
         self._group = group
-        self._checked_index = 0
+        self._checked_index = len(group.committed)
         """The committed log has been checked through this index."""
         self._decode_state = cache(decode_hard_state)
         self._acceptors: dict[NodeId, _AcceptorView] = {}

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from quorate.consensus.api.membership import Configuration, decode_configuration, is_configuration
-from quorate.consensus.api.records import Entry, Record, RecoveredState, SaveEntry
+from quorate.consensus.api.records import CompactedThrough, Entry, Record, RecoveredState, SaveEntry
 from quorate.consensus.api.replica import InstallSnapshot, NodeId
 from quorate.consensus.common.state import QuorumFactory
 from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView, describe_entry
@@ -45,6 +45,10 @@ class PaxosGroupInvariants(GroupInvariants):
     ) -> None:
         super().on_start(node, recovered, now_ms, initial, incarnation)
         self._refresh_quorum(self.views[node])
+
+    def begin_after(self, snapshot: CompactedThrough) -> None:
+        super().begin_after(snapshot)
+        self.delivered = [*self.committed]
 
     def _refresh_quorum(self, view: NodeView) -> None:
         super()._refresh_quorum(view)

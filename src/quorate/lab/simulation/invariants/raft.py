@@ -63,7 +63,7 @@ class RaftInvariants:
     def __init__(self, group: GroupInvariants) -> None:
         self.counts = {"leadership transfers": 0}
         self._group = group
-        self._checked_index = 0
+        self._checked_index = len(group.committed)
         """The committed log has been checked through this index."""
         self._decode_state = cache(decode_hard_state)
         """Maps each encoded hard state to its (term, vote)."""

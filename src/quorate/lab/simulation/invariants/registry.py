@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Final, Protocol, TypeAlias
 
 from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import CompactedThrough
 from quorate.consensus.api.replica import Effects, Event, NodeId, Status
 from quorate.consensus.paxos import quorums_of_size
 from quorate.lab.simulation.invariants.common import GroupInvariants
@@ -47,16 +48,18 @@ class ProtocolInvariants(Protocol):
 GroupCheckers: TypeAlias = tuple[GroupInvariants, ProtocolInvariants]
 
 
-def create_checkers(protocol_name: str, voters: Sequence[NodeId]) -> GroupCheckers:
-    """Return the common and the protocol-specific checker for a group with the given initial voters."""
-    if protocol_name == "raft":
+def create_checkers(
+    protocol_name: str, voters: Sequence[NodeId], snapshot: CompactedThrough | None = None
+) -> GroupCheckers:
+    """Return the common and the protocol-specific checker for a group with these initial voters and first snapshot."""
+    snapshot = snapshot or CompactedThrough(0, 0)
+    if protocol_name in ("raft", "zab"):
         group = GroupInvariants(voters, CLOCK_SLACK_S)
-        return group, RaftInvariants(group)
-    if protocol_name == "zab":
-        group = GroupInvariants(voters, CLOCK_SLACK_S)
-        return group, ZabInvariants(group)
+        group.begin_after(snapshot)
+        return group, RaftInvariants(group) if protocol_name == "raft" else ZabInvariants(group)
     sizes = quorum_sizes(protocol_name)
     paxos = PaxosGroupInvariants(
         voters, CLOCK_SLACK_S, Configuration.quorum if sizes is None else quorums_of_size(*sizes)
     )
+    paxos.begin_after(snapshot)
     return paxos, PaxosInvariants(paxos)

@@ -6,6 +6,8 @@ some replica has applied it, so this order respects causality across shards.
 - "slot ownership": No slot has two owners, or is released while it has locks.
 - "atomic commitment": An attempt commits only while all its participants are prepared, and never after it was aborted.
   Every participant resolves it with the primary's outcome, and the primary keeps its decision until they all have.
+- "shard recovery": A recovered shard keeps everything that a survivor had applied, and reuses no revision. It may lose
+  its part of an attempt, or its decision. `losses` records that for the workload's checks.
 
 `find_leftover` describes what must be gone once the faults have ended.
 """
@@ -13,13 +15,14 @@ some replica has applied it, so this order respects causality across shards.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
+from quorate.lab.simulation.invariants.losses import RecoveryLosses, differing_decisions
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.common.table import Table
@@ -44,6 +47,7 @@ from quorate.services.objects.store.task_index import task_slot
 
 RECOVERIES_KEY: Final = "in-doubt transactions recovered"
 OVERLAPS_KEY: Final = "slot moves overlapping a transaction"
+SHARDS_RECOVERED_KEY: Final = "shards recovered"
 
 _decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 
@@ -59,6 +63,16 @@ class _AttemptRecord:
     """Whether the primary has reported an abort, or a participant has discarded its part."""
     was_in_doubt: bool = False
     """Whether the primary was asked for the outcome while a participant was prepared."""
+    lost_parts: set[ShardId] = field(default_factory=set)
+    """The participants whose recovery has lost their `Prepare`."""
+    is_decision_lost: bool = False
+    """Whether the recovery of the primary has changed the outcome."""
+
+
+class _CountingStore(Protocol):
+    """A replica's store, which counts the commands that it has applied."""
+
+    applied_count: int
 
 
 @dataclass(slots=True)
@@ -79,6 +93,14 @@ class ShardInvariants:
         """Callbacks for when the first replica has applied a command successfully."""
         self.latest_time_ms = 0
         """The latest timestamp in any shard's log."""
+        self.losses: Final = RecoveryLosses()
+        self.replicas: Final[dict[ShardId, dict[NodeId, _CountingStore]]] = defaultdict(dict)
+        """The store of each node's latest replica of each shard, unless a fault has destroyed it for a recovery."""
+        self.holders: Callable[[ShardId], Collection[NodeId]] = lambda shard: ()
+        """Returns the nodes on which the directory has a replica of a shard."""
+        self.now_s: Callable[[], float] = lambda: 0.0
+        self._latest_stores: dict[ShardId, ObjectsStore] = {}
+        """The store that was the first to apply each shard's latest batch."""
         self._coverage = coverage
         self._on_violation = on_violation
         self._applied_counts: Counter[ShardId] = Counter()
@@ -98,7 +120,7 @@ class ShardInvariants:
         shard = store.shard
         if applied_count <= self._applied_counts[shard]:
             return
-        self._applied_counts[shard] = applied_count
+        self._applied_counts[shard], self._latest_stores[shard] = applied_count, store
         self.latest_time_ms = max(self.latest_time_ms, store.clock_ms)
         may_change_ownership = shard not in self._ranges
         for data, result in zip(commands, results, strict=True):
@@ -114,6 +136,41 @@ class ShardInvariants:
                 listener(node, shard, command)
         if may_change_ownership:
             self._check_ownership(store)
+
+    # --- shard recovery ----------------------------------------------------------------------
+
+    def before_epoch(self, kept: ObjectsStore, applied_count: int, first_index: int) -> None:
+        """Examine the store from which a recovered shard will continue. A crash may make the node start again."""
+        shard, latest = kept.shard, self._latest_stores.get(kept.shard, ObjectsStore(kept.shard))
+        for node, replica in self.replicas[shard].items():
+            if node in self.holders(shard) and applied_count < replica.applied_count < first_index:
+                text = f"shard {shard} kept {applied_count} commands, but node {node} had {replica.applied_count}"
+                self._on_violation(Violation("shard recovery", text))
+        others = [store for store in self._latest_stores.values() if store is not latest]
+        has_losses = self.losses.record(latest, kept, others, self.now_s())
+        for attempt_id in differing_decisions(latest, kept):
+            self._attempts[attempt_id].is_decision_lost = True
+        for attempt in latest.prepared:
+            if attempt.id not in kept.prepared:
+                self._attempts[attempt.id].prepared.discard(shard)
+                self._attempts[attempt.id].lost_parts.add(shard)
+        if first_index not in (first_indexes := self.losses.first_indexes.setdefault(shard, [])):
+            first_indexes.append(first_index)
+            self._coverage[SHARDS_RECOVERED_KEY] += 1
+            self._coverage["shards recovered with lost writes"] += has_losses
+            self._coverage["shards recovered with missed slot moves"] += kept.held_slots() != latest.held_slots()
+        # Replicas of the previous epoch may still apply entries, which no longer matter.
+        self._applied_counts[shard] = first_index
+
+    def after_epoch_start(self, store: ObjectsStore) -> None:
+        """Check the first state of a recovered shard."""
+        self._check_ownership(store)
+        used = self._latest_stores.get(store.shard, ObjectsStore(store.shard)).revision
+        rows = [store.objects.get(key) for key in store.objects.keys(b"", None, len(store.objects))]
+        lowest = min([store.revision, *(row[0] for row in rows if row is not None)])
+        if lowest <= used:
+            text = f"shard {store.shard} continues with revision {lowest}, but revisions up to {used} were used"
+            self._on_violation(Violation("shard recovery", text))
 
     # --- two-phase commit --------------------------------------------------------------------
 
@@ -155,7 +212,7 @@ class ShardInvariants:
             return
         if record.is_aborted:
             self._fail(attempt.id, f"committed on shard {primary} after it was aborted")
-        elif record.prepared != set(participants):
+        elif record.prepared | record.lost_parts != set(participants):
             self._fail(attempt.id, f"committed with participants {participants}, but {record.prepared} were prepared")
         record.is_committed = True
         self._coverage["cross-shard commits"] += 1
@@ -181,7 +238,8 @@ class ShardInvariants:
             self._coverage["in-doubt transactions committed"] += is_committed
 
     def _fail(self, attempt_id: bytes, text: str) -> None:
-        self._on_violation(Violation("atomic commitment", f"attempt {attempt_id.hex()} {text}"))
+        if not self._attempts[attempt_id].is_decision_lost:
+            self._on_violation(Violation("atomic commitment", f"attempt {attempt_id.hex()} {text}"))
 
     # --- ownership ---------------------------------------------------------------------------
 

@@ -90,7 +90,7 @@ class ZabInvariants:
     def __init__(self, group: GroupInvariants) -> None:
         self.counts = dict.fromkeys(COVERAGE_KEYS, 0)
         self._group = group
-        self._checked_index = 0
+        self._checked_index = len(group.committed)
         """The committed log has been checked through this index."""
         self.decode_state = cache(decode_hard_state)
         self._saved_states: dict[NodeId, tuple[NodeView, HardState]] = {}

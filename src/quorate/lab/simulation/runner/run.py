@@ -25,6 +25,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import Any, cast
 
@@ -34,6 +35,7 @@ from quorate.lab.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, Fa
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import choose_late_service
 from quorate.lab.simulation.faults.hung_disk import can_serve_without
+from quorate.lab.simulation.faults.shards import MIN_NODES_FOR_RECOVERY
 from quorate.lab.simulation.harness.cluster import (
     LATE_SERVICE_GROUP,
     PEER_PORT,
@@ -48,7 +50,7 @@ from quorate.lab.simulation.harness.workload import CheckedStore, SimulatedServi
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.invariants.observer import InvariantObserver
 from quorate.lab.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
-from quorate.lab.simulation.invariants.shards import ShardInvariants
+from quorate.lab.simulation.invariants.shards import SHARDS_RECOVERED_KEY, ShardInvariants
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
 from quorate.lab.simulation.runner.fault_generator import generate_injections
@@ -67,7 +69,7 @@ from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.group_manager import resolve_protocol
 from quorate.node.sharding.operations import SHARDED_SERVICE
-from quorate.services.sharded import AnyService
+from quorate.services.sharded import AnyService, ShardedService
 
 SPARE_NODES = 2
 CLIENTS_START_S = 0.5
@@ -152,6 +154,8 @@ def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
     if plan.shards > 1:
         required += tuple(name for service in services for name in service.sharded_coverage)
+        if plan.nodes >= MIN_NODES_FOR_RECOVERY and SHARDED_SERVICE in service_names(plan.service):
+            required += (SHARDS_RECOVERED_KEY,)
     if len(services) > 1:
         required += (LATE_SERVICE_KEY,)
     if not any(service.supports_write_burst for service in services):
@@ -274,7 +278,7 @@ class _ServiceReplicas:
             store: CheckedStore = service.create_store(*shard)
             if self.shard_invariants is not None:
                 assert isinstance(store, ObservedStore)
-                store.shard_invariants = self.shard_invariants
+                store.shard_invariants, store.is_observed = self.shard_invariants, False
                 return store
             max_version = max((other.applied_count for other in self.stores.values()), default=0)
             self.starts[node_host(node)] = node, self._simulation.now_s, max_version
@@ -282,7 +286,23 @@ class _ServiceReplicas:
             return store
 
         observed: AnyService = replace(service, create_store=create_store)
-        return observed
+        if self.shard_invariants is None:
+            return observed
+        assert isinstance(observed, ShardedService)
+        return replace(observed, create_router=partial(self._create_router, node, observed.create_router))
+
+    def _create_router(self, node: NodeId, create: Callable[..., Any], *arguments: object) -> Any:
+        """Return a router that starts observing each store when it becomes part of a replica."""
+        router = create(*arguments)
+        create_frontend = router.create_frontend
+
+        def attach(shard: int, store: ObservedStore, group: object) -> Any:
+            assert self.shard_invariants is not None
+            store.is_observed, self.shard_invariants.replicas[shard][node] = True, store
+            return create_frontend(shard, store, group)
+
+        router.create_frontend = attach
+        return router
 
 
 class _Run:
@@ -474,7 +494,9 @@ class _Run:
         for workload in self._workloads:
             workload.require_progress()
         self._wait_for(
-            lambda: self._has_progress() or not can_serve_without(world, world.hung_nodes()),
+            lambda: (
+                self._has_progress() or world.operator.is_recovering or not can_serve_without(world, world.hung_nodes())
+            ),
             timeout_s,
             f"all clients to make progress without the hung nodes {world.hung_nodes()}",
         )

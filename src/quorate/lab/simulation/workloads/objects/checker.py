@@ -8,10 +8,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.lab.checking.serializability import DuplicateVersionError, RecordedTransaction, find_cycle
+from quorate.lab.simulation.invariants.losses import RecoveryLosses
 from quorate.lab.simulation.workloads.objects.chores import ChoreHistory
 from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
 
+CELL: Final = "cell"
+FOLLOW_UP_PREFIX: Final = "then-"
 CLOCK_DRIFT_FACTOR: Final = 1.05
 """A safety margin for staleness checks. Clocks drift by at most two percent, and are read shortly before they are
 used.
@@ -46,7 +49,8 @@ class ObjectsHistory:
     All times are true time.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, losses: RecoveryLosses | None = None) -> None:
+        self.losses = losses or RecoveryLosses()
         self.requests: list[RequestRecord] = []
         self.deletions = DeletionHistory()
         self.journals = JournalHistory()
@@ -57,7 +61,12 @@ class ObjectsHistory:
         self.may_lose_code = False
         """Whether such a method may be unknown again for a while, because that node has left."""
         self._observed: dict[str, list[tuple[float, int]]] = {}
-        """For each cell, the (time, version) pairs at which any client first observed a newer version."""
+        """For each `lineage`, the (time, version) pairs at which any client first observed a newer version."""
+
+    def lineage(self, key: str, time_s: float) -> str:
+        """Return a name for a cell as of this time, which changes when a shard recovery rolls the cell back."""
+        count = self.losses.count_before(CELL, key, time_s)
+        return f"{key} after {count} losses" if count else key
 
     def record_versions(self, now_s: float, versions: Mapping[str, int]) -> None:
         for key, version in versions.items():
@@ -78,21 +87,30 @@ class ObjectsHistory:
         return [
             record.follow_up_id
             for record in self.requests
-            if record.follow_up_id and record.id in applied_ids and record.follow_up_id not in applied_ids
+            if record.follow_up_id
+            and record.id in applied_ids
+            and record.follow_up_id not in applied_ids
+            and not self._is_excused(record.follow_up_id)
         ]
+
+    def _is_excused(self, request_id: str) -> bool:
+        """Return whether a shard recovery has affected a request, or the request that scheduled it."""
+        return self.losses.excuses(request_id) or self.losses.excuses(request_id.removeprefix(FOLLOW_UP_PREFIX))
 
     def violations(self, logs: Mapping[str, Sequence[str]]) -> Iterator[tuple[str, str]]:
         """Yield (check, description) for each violation, given the request ids in the final log of each cell."""
         writes_by_request: dict[str, dict[str, int]] = {}
         for key, log in logs.items():
             for request_id, count in Counter(log).items():
-                if count > 1:
+                if count > 1 and not self._is_excused(request_id):
                     yield "exactly once", f"{request_id} changed {key} {count} times"
             for version, request_id in enumerate(log, 1):
                 writes_by_request.setdefault(request_id, {})[key] = version
         requests_by_id = {record.id: record for record in self.requests}
         history = []
         for request in self.requests:
+            if self._is_excused(request.id):
+                continue
             writes = writes_by_request.get(request.id, {})
             if writes and request.was_rejected:
                 yield "rejected requests", f"{request.id} was rejected but wrote versions {writes}"
@@ -110,12 +128,15 @@ class ObjectsHistory:
                     f"{request.id} should have changed cells {request.write_keys} but wrote versions {writes}",
                 )
             if request.ended_s is not None or writes:
-                history.append(
-                    RecordedTransaction(request.id, request.started_s, request.ended_s, request.read_versions, writes)
-                )
+                reads = {
+                    key: version
+                    for key, version in request.read_versions.items()
+                    if not self.losses.is_affected_after(CELL, key, request.started_s)
+                }
+                history.append(RecordedTransaction(request.id, request.started_s, request.ended_s, reads, writes))
         parents = {record.follow_up_id: record for record in self.requests if record.follow_up_id}
         for request_id, writes in writes_by_request.items():
-            if request_id not in requests_by_id:
+            if request_id not in requests_by_id and not self._is_excused(request_id):
                 if request_id not in parents or parents[request_id].id not in writes_by_request:
                     yield "tasks", f"no committed request scheduled {request_id}, but it wrote versions {writes}"
                 else:

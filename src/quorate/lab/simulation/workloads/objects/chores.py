@@ -11,7 +11,7 @@ tasks, and retry or cancel some. After the faults, the remaining dead letters ar
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -70,12 +70,15 @@ class ChoreHistory:
     maybe_cancelled: set[str] = field(default_factory=set)
     cancelled: set[str] = field(default_factory=set)
 
-    def violations(self, done: Sequence[str]) -> Iterator[tuple[str, str]]:
+    def violations(
+        self, done: Sequence[str], is_excused: Callable[[str], bool] = lambda chore: False
+    ) -> Iterator[tuple[str, str]]:
         """Yield (check, description) for each violation, given the chores that have run once none is left."""
-        for chore, count in Counter(done).items():
+        for chore, count in Counter(chore for chore in done if not is_excused(chore)).items():
             if count > 1:
                 yield "exactly once", f"chore {chore} ran {count} times"
             if chore in self.cancelled:
                 yield "cancelled tasks", f"chore {chore} ran although it was cancelled"
         for chore in sorted(self.scheduled.difference(self.maybe_cancelled, done)):
-            yield "dead letters", f"chore {chore} disappeared, although it neither ran nor was cancelled"
+            if not is_excused(chore):
+                yield "dead letters", f"chore {chore} disappeared, although it neither ran nor was cancelled"

@@ -19,7 +19,13 @@ from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
 from quorate.lab.simulation.harness.workload import ClientWorld
-from quorate.lab.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory, RequestRecord
+from quorate.lab.simulation.workloads.objects.checker import (
+    CELL,
+    CLOCK_DRIFT_FACTOR,
+    FOLLOW_UP_PREFIX,
+    ObjectsHistory,
+    RequestRecord,
+)
 from quorate.lab.simulation.workloads.objects.chores import CHORE_KEYS, CHORE_LOG, chore_of
 from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
 from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, TASKS, Reply, Request
@@ -60,7 +66,7 @@ class WorkloadClient:
         self._clients: Final = clients
         self._session_token = NO_TOKEN
         self._seen_versions: dict[str, int] = {}
-        """The newest version of each cell that this session has read or written."""
+        """The newest version of each `ObjectsHistory.lineage` that this session has read or written."""
         self._clock_offset_ms = 0
         """How far the cluster's clock is ahead of this client's."""
         self._primaries: Final = PrimaryChooser(world.random, lambda slot: (slot, slot + 1))
@@ -100,7 +106,7 @@ class WorkloadClient:
         )
         arguments: dict[str, object] = {} if method == "look" else {"id": record.id}
         if method != "look" and random.random() < 0.2:
-            record.follow_up_id, record.follow_up_key = f"then-{record.id}", random.choice(self.cells)
+            record.follow_up_id, record.follow_up_key = FOLLOW_UP_PREFIX + record.id, random.choice(self.cells)
             arguments["then"] = {
                 "id": record.follow_up_id,
                 "key": record.follow_up_key,
@@ -295,9 +301,10 @@ class WorkloadClient:
         record.was_rejected = reply.problem is not None
         record.ended_s = self._world.now_s()
         versions = {**record.read_versions, **record.written_versions}
-        self._history.record_versions(record.ended_s, versions)
         for key, version in versions.items():
-            self._seen_versions[key] = max(self._seen_versions.get(key, 0), version)
+            lineage = self._history.lineage(key, record.started_s)
+            self._history.record_versions(record.ended_s, {lineage: version})
+            self._seen_versions[lineage] = max(self._seen_versions.get(lineage, 0), version)
             self._last_key = key
         self._world.coverage[counter] += 1
         self._world.progress()
@@ -312,6 +319,10 @@ class WorkloadClient:
             is_unknown = problem.code == "not_found" and not (is_new_method and self._history.may_lose_code)
             if is_unknown or problem.code == NEWER_SCHEMA or problem.name in ("SchemaMismatchError", "ValidationError"):
                 self._world.fail("rollouts", f"{request.name or 'a read'} failed with a final error: {problem.message}")
+        if request.level == ConsistencyLevel.SESSION.value and reply.problem is None:
+            for shard, first_indexes in self._history.losses.first_indexes.items():
+                if any(0 < request.token.index_of(shard) < i <= reply.token.index_of(shard) for i in first_indexes):
+                    self._world.fail("shard recovery", f"shard {shard} accepted the old session token {request.token}")
         return reply
 
     # --- reads ---------------------------------------------------------------------------------
@@ -334,13 +345,16 @@ class WorkloadClient:
         if reply.problem is not None:
             return
         version = msgspec.json.decode(reply.result, type=int)
+        if history.losses.is_affected_after(CELL, key, started_s):
+            return
+        lineage = history.lineage(key, started_s)
         min_versions = {
-            ConsistencyLevel.STRONG: history.latest_observed_version(key, started_s),
+            ConsistencyLevel.STRONG: history.latest_observed_version(lineage, started_s),
             ConsistencyLevel.EVENTUAL: 0,
         }
-        min_versions[ConsistencyLevel.SESSION] = self._seen_versions.get(key, 0)
+        min_versions[ConsistencyLevel.SESSION] = self._seen_versions.get(lineage, 0)
         min_versions[ConsistencyLevel.BOUNDED] = history.latest_observed_version(
-            key, started_s - CLOCK_DRIFT_FACTOR * max_age_ms / 1000
+            lineage, started_s - CLOCK_DRIFT_FACTOR * max_age_ms / 1000
         )
         if version < min_versions[level]:
             text = (
@@ -349,13 +363,13 @@ class WorkloadClient:
             )
             world.fail(f"{level.value} read", text)
         if reply.age_ms is not None and version < history.latest_observed_version(
-            key, started_s - CLOCK_DRIFT_FACTOR * reply.age_ms / 1000
+            lineage, started_s - CLOCK_DRIFT_FACTOR * reply.age_ms / 1000
         ):
             world.fail(
                 "read staleness", f"version {version} of {key} is older than its reported age of {reply.age_ms} ms"
             )
-        self._seen_versions[key] = max(self._seen_versions.get(key, 0), version)
-        history.record_versions(world.now_s(), {key: version})
+        self._seen_versions[lineage] = max(self._seen_versions.get(lineage, 0), version)
+        history.record_versions(world.now_s(), {lineage: version})
         if level is ConsistencyLevel.STRONG:
             history.requests.append(
                 RequestRecord(f"read-{len(history.requests)}", started_s, world.now_s(), {key: version})
@@ -390,6 +404,11 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
         while True:
             logs = {key: await read_log(client, key) for key in cells}
             journals = {key: await _read_object(client, JOURNAL, key) for key in history.journals.keys}
+            journals = {
+                key: read_reply
+                for key, read_reply in journals.items()
+                if not history.journals.is_excused(key, _decode_log(read_reply), history.losses)
+            }
             timers = [running_timer(_decode_log(read_reply)) for read_reply in journals.values()]
             pending = [*history.pending_follow_ups(logs), *[f"the timer of {request}" for request in timers if request]]
             if not pending:
@@ -401,6 +420,7 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
         for key, read_reply in journals.items():
             entries = _decode_log(read_reply)
             history.journals.record_read(key, entries, read_reply.revision)
+            history.journals.forget_recovery_revisions(history.losses)
             world.coverage["journal timers fired"] += sum(entry.startswith(FIRE) for entry in entries)
             for check, text in history.journals.violations(key, entries):
                 world.fail(check, text)
@@ -408,12 +428,18 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
         for check, text in history.violations(logs):
             world.fail(check, text)
             return
-        for text in history.deletions.violations(
-            *[await read_log(client, key) for key in (ARCHIVE_KEY, SOURCE_KEY, SCRATCH_KEY)]
-        ):
-            world.fail("deletions", text)
-            return
+        await _check_deletions(client, world)
         await _check_chores(client, world)
+
+
+async def _check_deletions(client: StateMachineClient, world: ClientWorld) -> None:
+    history, keys = get_history(world), (ARCHIVE_KEY, SOURCE_KEY, SCRATCH_KEY)
+    deletions, losses = history.deletions, history.losses
+    if any(map(losses.is_slot_affected, keys)) or any(map(losses.excuses, deletions.source_deletes)):
+        return
+    for text in deletions.violations(*[await read_log(client, key) for key in keys]):
+        world.fail("deletions", text)
+        return
 
 
 async def _check_chores(client: StateMachineClient, world: ClientWorld) -> None:
@@ -428,7 +454,8 @@ async def _check_chores(client: StateMachineClient, world: ClientWorld) -> None:
                 await client.call(msgspec.msgpack.encode(Request("retry", b"", task.id, kind=TASKS)))
         await asyncio.sleep(RETRY_DELAY_S)
     done = [chore for key in CHORE_KEYS for chore in _decode_log(await _read_object(client, CHORE_LOG, key))]
-    for check, text in get_history(world).chores.violations(done):
+    history = get_history(world)
+    for check, text in history.chores.violations(done, history.losses.excuses):
         world.fail(check, text)
         return
 

@@ -16,6 +16,7 @@ from itertools import pairwise
 from typing import Final
 from zlib import crc32
 
+from quorate.lab.simulation.invariants.losses import RecoveryLosses
 from quorate.lab.simulation.workloads.objects.worker_process import METHOD_TIMEOUT_S, current_process
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
@@ -145,6 +146,14 @@ class JournalHistory:
     def record_read(self, key: str, log: Sequence[str], revision: int) -> None:
         self._states.append((key, "", len(log), _checksum(log)))
         self._revisions.append((key, len(log), revision))
+
+    def is_excused(self, key: str, log: Sequence[str], losses: RecoveryLosses) -> bool:
+        """Return whether a shard recovery has affected a journal, or the timer or result of one of its requests."""
+        return losses.is_affected_after(JOURNAL, key) or any(losses.excuses(entry.split()[1]) for entry in log)
+
+    def forget_recovery_revisions(self, losses: RecoveryLosses) -> None:
+        """Drop the revisions that a shard recovery has given to states which already had one."""
+        self._revisions = [seen for seen in self._revisions if not losses.is_first_revision(seen[2])]
 
     def violations(self, key: str, log: Sequence[str]) -> Iterator[tuple[str, str]]:
         """Yield (check, description) for everything that contradicts the final `log` of one journal."""

@@ -33,6 +33,8 @@ class ObservedStore(ObjectsStore):
         super().__init__(shard)
         self.shard_invariants: ShardInvariants | None = None
         """Set in a run with several shards."""
+        self.is_observed = True
+        """False while the store belongs to no replica, because a shard recovery may apply uncommitted entries to it."""
         self.move_size_divisor = MOVE_SIZE_DIVISOR
         self.applied_count = 0
         """The number of commands applied so far."""
@@ -43,11 +45,20 @@ class ObservedStore(ObjectsStore):
         before = self.revision, self.log_time_ms
         results = super().apply(commands, time_ms)
         self.applied_count += len(commands)
+        if not self.is_observed:
+            return results
         self._checker.check_batch(self._node, self.applied_count, checksum_of(commands, time_ms, results))
         self._check_order(before)
         if self.shard_invariants is not None:
             self.shard_invariants.on_applied(self._node, self, self.applied_count, commands, results)
         return results
+
+    def start_epoch(self, first_index: int, map_version: int, *, has_data: bool) -> None:
+        assert self.shard_invariants is not None
+        self.shard_invariants.before_epoch(self, self.applied_count, first_index)
+        super().start_epoch(first_index, map_version, has_data=has_data)
+        self.applied_count = first_index  # The states of two epochs must not be compared.
+        self.shard_invariants.after_epoch_start(self)
 
     def _check_order(self, before: tuple[int, int]) -> None:
         after = self.revision, self.log_time_ms
@@ -70,7 +81,8 @@ class ObservedStore(ObjectsStore):
         return checksum
 
     def snapshot(self) -> SnapshotChunks:  # type: ignore[override]
-        self.check_state()
+        if self.is_observed:
+            self.check_state()
         for table in self._tables():
             table.chunk_rows = ROWS_PER_CHUNK
         return CountedChunks(COMMAND_COUNT.pack(self.applied_count), super().snapshot())

@@ -63,7 +63,7 @@ def find_restore_violations(
 
 def _history_before(history: ObjectsHistory, time_s: float) -> ObjectsHistory:
     """Return the requests, without the responses that arrived after `time_s`."""
-    before = ObjectsHistory()
+    before = ObjectsHistory(history.losses)
     for request in history.requests:
         is_known = request.ended_s is not None and request.ended_s < time_s
         before.requests.append(

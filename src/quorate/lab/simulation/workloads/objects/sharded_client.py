@@ -137,7 +137,8 @@ class ShardedClient(WorkloadClient):
             if keys != sorted({*keys} & journals.keys.keys()):
                 world.fail("listing", f"a listing has keys that are unknown, repeated or out of order: {keys}")
                 return
-        if missing := required.get(level, set()).difference(keys):
+        missing = required.get(level, set()).difference(keys)
+        if missing := {key for key in missing if not self._history.losses.is_affected_after(JOURNAL, key)}:
             world.fail("listing", f"a {level.value} listing lacks the journals {sorted(missing)}")
         self._seen_journals.update(keys)
         world.coverage["listings"] += 1

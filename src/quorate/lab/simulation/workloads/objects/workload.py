@@ -27,7 +27,14 @@ from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
 
 PROCESS_BEHAVIOR: Final = ProcessBehavior(max_step_s=0.002, restart_probability=0.002)
-CODE_LOSING_FAULTS: Final = ("remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig")
+CODE_LOSING_FAULTS: Final = (
+    "remove-member",
+    "replace-member",
+    "wipe",
+    "corruption",
+    "crash-during-reconfig",
+    "shard-recovery",
+)
 """The faults after which the only node that ran a new release may no longer count as a member."""
 
 
@@ -48,6 +55,7 @@ def _create_scenario(workload: Workload) -> Scenario:
     client_type = ShardedClient if plan.shards > 1 else WorkloadClient
     history = workload.shared[HISTORY_KEY] = ObjectsHistory()
     if (world := workload.world) is not None:
+        history.losses = world.shards.invariants.losses
         history.new_methods = lambda: new_methods(world.cluster.served_release)
         history.may_lose_code = any(injection.fault in CODE_LOSING_FAULTS for injection in plan.injections)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
