@@ -11,6 +11,7 @@ from tests.mutation.campaign import SHARDED_OBJECTS
 from tests.mutation.mutant import Change, Mutant
 
 _DIRECTORY: Final = "quorate.services.membership.directory"
+_EPOCH: Final = "quorate.node.sharding.epoch"
 _EXECUTOR: Final = "quorate.services.objects.transactions.executor"
 _FORWARDER: Final = "quorate.services.objects.routing.leader_forwarder"
 _LISTING: Final = "quorate.services.objects.routing.listing"
@@ -154,6 +155,21 @@ MUTANTS: Final = (
         "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
         Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED else ()", "if False else ()"),
         Change(_STORE, "if commit.reads and self.is_marked(key) and", "if False and"),
+    ),
+    _mutant(
+        "recovered_shard_reuses_revisions",
+        "Revisions: a recovered shard continues from its survivor's revision, which the lost nodes had passed",
+        Change(_STORE, "self.prepare_restore(max(first_index - self.revision, 1))", "self.prepare_restore(0)"),
+    ),
+    _mutant(
+        "recovery_ignores_survivors_log",
+        "Shard recovery: the new epoch starts from the survivor's snapshot, without the entries that follow it",
+        Change(_EPOCH, "for entry in _usable_entries(log, protocol):", "for entry in ():"),
+    ),
+    _mutant(
+        "recovered_shard_accepts_old_tokens",
+        "Session reads: a recovered shard serves a session that may have seen lost writes",
+        Change(_READS, "elif store.recovery.first_index and (lost", "elif False and (lost"),
     ),
     _mutant(
         "slot_move_drops_dead_letters",

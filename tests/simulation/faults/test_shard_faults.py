@@ -9,7 +9,12 @@ import msgspec
 import pytest
 
 from quorate.lab.simulation.faults import SHARDED_ONLY_FAULTS
-from quorate.lab.simulation.invariants.shards import RECOVERIES_KEY, ShardInvariants, find_leftover
+from quorate.lab.simulation.invariants.shards import (
+    RECOVERIES_KEY,
+    SHARDS_RECOVERED_KEY,
+    ShardInvariants,
+    find_leftover,
+)
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run, run_seed
 from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error
 from quorate.lab.simulation.runtime.violation import Violation
@@ -77,7 +82,7 @@ def test_rows_in_foreign_slots_are_leftovers() -> None:
 
 def test_shard_faults_are_generated_only_with_shards() -> None:
     def generated(shards: int) -> set[str]:
-        plans = [generate_plan(seed, PlanOptions(service="objects", shards=shards)) for seed in range(10)]
+        plans = [generate_plan(seed, PlanOptions(service="objects", nodes=5, shards=shards)) for seed in range(10)]
         return {injection.fault for plan in plans for injection in plan.injections}
 
     assert generated(3) - generated(1) == set(SHARDED_ONLY_FAULTS)
@@ -110,6 +115,18 @@ def test_backups_are_restored_and_checked(loses_objects: bool, monkeypatch: pyte
         assert re.search("failed the check of (atomicity|responses)", str(result.violation))
     else:
         assert result.violation is None
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_shards_are_recovered_and_checked(protocol: str) -> None:
+    injections = (Injection("shard-recovery", 3.0, 4.0, "", 1.0),)
+    options = PlanOptions(
+        protocol, "objects", nodes=5, clients=3, operations_per_s=10, duration_s=7, faults=(), shards=2
+    )
+    result = run(msgspec.structs.replace(generate_plan(1, options), injections=injections))
+    assert result.violation is None
+    assert result.coverage[SHARDS_RECOVERED_KEY]
 
 
 @pytest.mark.integration

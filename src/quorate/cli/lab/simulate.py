@@ -119,8 +119,8 @@ class SimulatorApi:
     services: tuple[str, ...]
     required_coverage: Callable[[Plan, int], tuple[str, ...]]
     """Returns the coverage counters that a campaign must hit, given one of its plans and its number of runs."""
-    sharded_only_faults: tuple[str, ...] = ()
-    objects_only_faults: tuple[str, ...] = ()
+    impossible_faults: Callable[[Plan], tuple[str, ...]] = lambda plan: ()
+    """Returns the faults that cannot occur in a plan of this size."""
 
 
 def load_simulator() -> SimulatorApi:
@@ -128,9 +128,9 @@ def load_simulator() -> SimulatorApi:
 
     This is done lazily, because `quorate --help` imports every command and should not load the server code.
     """
-    from quorate.lab.simulation.faults import FAULTS, OBJECTS_ONLY_FAULTS, SHARDED_ONLY_FAULTS
+    from quorate.lab.simulation.faults import FAULTS
     from quorate.lab.simulation.faults.limits import find_injection_error
-    from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run
+    from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, impossible_faults, required_coverage, run
     from quorate.lab.simulation.workloads.registry import SERVICES
 
     def generate(seed: int, settings: Plan) -> Plan:
@@ -152,14 +152,7 @@ def load_simulator() -> SimulatorApi:
 
     descriptions = {name: fault.description for name, fault in FAULTS.items()}
     return SimulatorApi(
-        run,
-        generate,
-        descriptions,
-        find_injection_error,
-        tuple(SERVICES),
-        required_coverage,
-        SHARDED_ONLY_FAULTS,
-        OBJECTS_ONLY_FAULTS,
+        run, generate, descriptions, find_injection_error, tuple(SERVICES), required_coverage, impossible_faults
     )
 
 
@@ -660,9 +653,7 @@ class SimulateCommand:
         is_small = first.nodes < COVERAGE_MIN_NODES or len(seeds) * first.duration_s < COVERAGE_MIN_SIMULATED_S
         if is_small or set(first.faults) != set(self.simulator.faults):
             return []
-        impossible = self.simulator.sharded_only_faults if first.shards == 1 else ()
-        if "objects" not in first.service.split(","):
-            impossible += self.simulator.objects_only_faults
+        impossible = self.simulator.impossible_faults(first)
         missing_faults = [f"fault {name}" for name in totals.missing_coverage(first.faults) if name not in impossible]
         missing = totals.missing_coverage(self.simulator.required_coverage(first, len(seeds)))
         return missing + (missing_faults if len(seeds) >= FULL_COVERAGE_MIN_RUNS else [])

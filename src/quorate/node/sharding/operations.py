@@ -92,7 +92,7 @@ class ShardOperations:
 
         This can lose acknowledged writes. Repeating it is safe. See `recovery`.
         """
-        store = (await self._current_frontend()).store
+        store = (await self._frontend_after_election()).store
         deadline_s = asyncio.get_running_loop().time() + START_TIMEOUT_S
         while True:
             try:
@@ -106,6 +106,20 @@ class ShardOperations:
         if plan.command is not None and not dry_run:
             await self._submit(lambda _: plan.command)
         return plan
+
+    async def _frontend_after_election(self) -> ClusterFrontend:
+        """Like `_current_frontend`, but wait for an election, because a lost node may have been the leader."""
+        deadline_s = asyncio.get_running_loop().time() + TIMEOUT_S
+        while True:
+            try:
+                return await self._current_frontend()
+            except ClusterChangeError as error:
+                if error.code is not ClusterErrorCode.NOT_LEADER:
+                    raise
+                if asyncio.get_running_loop().time() >= deadline_s:
+                    advice = "If a majority of all nodes is lost for good, use `quorate recover` or restore a backup"
+                    raise ClusterChangeError(error.code, f"{error}. {advice}") from None
+            await asyncio.sleep(0.2)
 
     async def _current_frontend(self) -> ClusterFrontend:
         """Return the cluster group's frontend once its store has all changes so far."""

@@ -29,7 +29,7 @@ from quorate.services.membership.commands import (
 )
 from quorate.services.membership.directory import Epoch
 from quorate.services.membership.group_registry import format_ids
-from quorate.services.membership.sharding import NOT_SHARDED, STALE_PLAN, Cluster, ShardRecovery, replica_sets
+from quorate.services.membership.sharding import STALE_PLAN, Cluster, ShardRecovery, replica_sets
 
 
 class RecoveringCluster(Cluster, Protocol):
@@ -44,7 +44,7 @@ def check_fence(cluster: RecoveringCluster, incarnations: Mapping[int, str]) -> 
     """Return the slot map, or raise `InvalidChangeError` unless the cluster can declare these nodes lost."""
     shard_map = cluster.sharding.shard_map
     if shard_map is None:
-        raise InvalidChangeError(f"{NOT_SHARDED}. An unsharded cluster is recovered with `quorate recover`")
+        raise InvalidChangeError("the cluster is not sharded: if it has lost its quorum, use `quorate recover`")
     for node, incarnation in incarnations.items():
         member = cluster.members.get(node) or cluster.leaving.get(node)
         if member is None or not incarnation or member.incarnation != incarnation:

@@ -96,6 +96,7 @@ FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _
 
 MEMBERSHIP_CHANGING_FAULTS = frozenset(
     {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig", "group-churn"}
+    | {"shard-recovery"}
 )
 """Faults that request a membership change, or after which a node can only return as a new incarnation."""
 

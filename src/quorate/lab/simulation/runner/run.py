@@ -31,11 +31,17 @@ from typing import Any, cast
 
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
+from quorate.lab.simulation.faults import (
+    FAULTS,
+    MEMBERSHIP_CHANGING_FAULTS,
+    OBJECTS_ONLY_FAULTS,
+    SHARDED_ONLY_FAULTS,
+    FaultContext,
+)
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import choose_late_service
 from quorate.lab.simulation.faults.hung_disk import can_serve_without
-from quorate.lab.simulation.faults.shards import MIN_NODES_FOR_RECOVERY
+from quorate.lab.simulation.faults.shards import MIN_NODES_FOR_RECOVERY, RecoverShards
 from quorate.lab.simulation.harness.cluster import (
     LATE_SERVICE_GROUP,
     PEER_PORT,
@@ -143,6 +149,16 @@ class PlanOptions:
     shards: int = 1
 
 
+def impossible_faults(plan: Plan) -> tuple[str, ...]:
+    """Return the faults that cannot occur with a plan's nodes, shards and services."""
+    has_objects = SHARDED_SERVICE in service_names(plan.service)
+    return (
+        *(SHARDED_ONLY_FAULTS if plan.shards == 1 else ()),
+        *(() if has_objects else OBJECTS_ONLY_FAULTS),
+        *(() if has_objects and plan.nodes >= MIN_NODES_FOR_RECOVERY else [RecoverShards.name]),
+    )
+
+
 def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     """Return the coverage counters that a campaign of `runs` plans like this one must hit if all faults are enabled."""
     protocols = _protocols_of(plan.protocol, plan.service)
@@ -154,8 +170,8 @@ def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
     if plan.shards > 1:
         required += tuple(name for service in services for name in service.sharded_coverage)
-        if plan.nodes >= MIN_NODES_FOR_RECOVERY and SHARDED_SERVICE in service_names(plan.service):
-            required += (SHARDS_RECOVERED_KEY,)
+    if RecoverShards.name not in impossible_faults(plan):
+        required += (SHARDS_RECOVERED_KEY,)
     if len(services) > 1:
         required += (LATE_SERVICE_KEY,)
     if not any(service.supports_write_burst for service in services):
