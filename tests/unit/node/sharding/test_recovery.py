@@ -16,7 +16,9 @@ from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.api import ClusterChangeError, ConsistencyLevel
 from quorate.services.membership.sharding import ShardRecovery, replica_sets
 from quorate.services.membership.store import ClusterStore
+from quorate.services.objects.eventual.requests import Replicas
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
+from tests.support.eventual_cluster import EventualCluster
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
 pytestmark = pytest.mark.integration
@@ -271,6 +273,31 @@ def test_lost_node_that_still_reaches_a_survivor_is_disconnected() -> None:
 
     assert exits == [running]
     assert counts(cluster) == [1] * len(CELLS)
+
+
+def test_eventually_consistent_objects_are_merged_from_every_survivor() -> None:
+    cluster = EventualCluster(9)
+    cluster.reshard(1, 5)
+    wait_until_placed(cluster, 5)
+    cluster.sleep(3)
+    first, second, *lost = nodes_of(cluster, 0)
+    kill(cluster, lost)
+    for node in (first, second):
+        cluster.isolate(node)
+        cluster.write(node, "ann", "add", item=f"from {node}")
+    cluster.heal()
+    cluster.simulation.network.cut(node_host(first), node_host(second))
+    cluster.sleep(3)
+    start_recovery(cluster, lost)
+    cluster.wait_until(lambda: replica_sets(store_of(cluster))[0].first_replica_id)
+    cluster.heal()
+    finish_recovery(cluster, 5)
+
+    def items_on(node: int) -> set[str]:
+        return {*cluster.read(node, "ann")["items"]}
+
+    cluster.wait_until(lambda: all(items_on(n) == {f"from {first}", f"from {second}"} for n in nodes_of(cluster, 0)))
+    assert len(cluster.read(first, "ann", replicas=Replicas.ALL)["items"]) == 2
 
 
 def test_nothing_changes_unless_a_shard_has_lost_its_quorum() -> None:

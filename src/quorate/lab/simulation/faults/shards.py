@@ -30,6 +30,7 @@ STEP_WAIT_S = 3.0
 """If the chosen step has not occurred for this long, another one is chosen."""
 MIN_NODES_FOR_RECOVERY = 5
 """With fewer nodes, the cluster group loses its quorum together with a shard."""
+MIN_COMMANDS_FOR_RECOVERY = 30
 REVISION_BUMP = 50_000
 """More than a run writes. The checkers keep a list as long as the log."""
 RECOVERY_POLL_S = 0.5
@@ -131,12 +132,13 @@ class RecoverShards(_RepeatedRequest):
         return super().generate(random, context) if context.nodes >= MIN_NODES_FOR_RECOVERY else []
 
     def request(self, world: World, injection: Injection, random: Random) -> None:
-        nodes = [*random.choice([*world.shards.placement().values()])]
+        shard, placed = random.choice([*world.shards.placement().items()])
+        nodes = [*placed]
         random.shuffle(nodes)
-        # Only the objects workload knows what a recovery may lose.
-        if world.shards.invariants.replicas and world.operator.begin_recovery(
-            nodes[:2], world.shards.groups().values()
-        ):
+        # Only the objects workload, which knows what a recovery may lose, has these stores.
+        stores = world.shards.invariants.replicas[shard].values()
+        has_data = any(store.applied_count >= MIN_COMMANDS_FOR_RECOVERY for store in stores)
+        if has_data and world.operator.begin_recovery(nodes[:2], world.shards.groups().values()):
             _NodeLoss(world, injection, random, nodes[:2], nodes[2:])
 
 
@@ -158,7 +160,7 @@ class _NodeLoss:
         """The node that is kept down with its old data."""
         self._reconnect_clients: Undo = lambda: None
         heal = self._cut([node_host(node) for node in lost], [node_host(node) for node in others])
-        world.simulation.after(random.choice([0.0, 0.05, 1.0, 3.0]), self._destroy, heal)
+        world.simulation.after(random.choice([0.0, 0.3, 2.0, 2.0, 4.0]), self._destroy, heal)
 
     def _cut(self, first: list[str], second: list[str]) -> Undo:
         return self._world.fault_state.cut([link for a in first for b in second for link in ((a, b), (b, a))])

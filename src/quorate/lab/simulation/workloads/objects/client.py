@@ -33,7 +33,7 @@ from quorate.lab.simulation.workloads.objects.journals import FIRE, JOURNAL, Rec
 from quorate.net.http1.client import ClientResponse
 from quorate.objects.protocol.messages import NEWER_SCHEMA, Problem
 from quorate.objects.protocol.request_id import make_request_id, request_timestamp_ms
-from quorate.objects.protocol.session_token import NO_TOKEN
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.api import ConsistencyLevel
@@ -65,6 +65,8 @@ class WorkloadClient:
         self._world: Final = world
         self._clients: Final = clients
         self._session_token = NO_TOKEN
+        self._first_token = NO_TOKEN
+        """The first index that this session saw of each shard. It becomes invalid when the shard is recovered."""
         self._seen_versions: dict[str, int] = {}
         """The newest version of each `ObjectsHistory.lineage` that this session has read or written."""
         self._clock_offset_ms = 0
@@ -189,8 +191,9 @@ class WorkloadClient:
         name = random.choice(["append", "append", "start_timer", "cancel_timer", "append_in_transaction", "get"])
         if name == "get":
             with contextlib.suppress(Refused, OutcomeUnknown):
+                level = random.choice([*ConsistencyLevel]).value
                 read_reply = await self._send(
-                    Request("", b"{}", key, level=random.choice([*ConsistencyLevel]).value, kind=JOURNAL)
+                    Request("", b"{}", key, level=level, token=self._first_token, kind=JOURNAL)
                 )
                 if read_reply.problem is None:
                     journals.record_read(key, _decode_log(read_reply), read_reply.revision)
@@ -319,9 +322,11 @@ class WorkloadClient:
             is_unknown = problem.code == "not_found" and not (is_new_method and self._history.may_lose_code)
             if is_unknown or problem.code == NEWER_SCHEMA or problem.name in ("SchemaMismatchError", "ValidationError"):
                 self._world.fail("rollouts", f"{request.name or 'a read'} failed with a final error: {problem.message}")
+        first_indexes = dict(reply.token.indexes) | dict(self._first_token.indexes)
+        self._first_token = SessionToken(0, tuple(sorted(first_indexes.items())))
         if request.level == ConsistencyLevel.SESSION.value and reply.problem is None:
-            for shard, first_indexes in self._history.losses.first_indexes.items():
-                if any(0 < request.token.index_of(shard) < i <= reply.token.index_of(shard) for i in first_indexes):
+            for shard, epoch_starts in self._history.losses.first_indexes.items():
+                if any(0 < request.token.index_of(shard) < i <= reply.token.index_of(shard) for i in epoch_starts):
                     self._world.fail("shard recovery", f"shard {shard} accepted the old session token {request.token}")
         return reply
 
