@@ -95,12 +95,17 @@ class ShardOperations:
         store = (await self._frontend_after_election()).store
         deadline_s = asyncio.get_running_loop().time() + START_TIMEOUT_S
         while True:
+            version = store.directory.version
+            reports = await self._collect_reports(version)
+            is_last_attempt = asyncio.get_running_loop().time() >= deadline_s
             try:
-                plan = plan_recovery(store, await self._collect_reports(store.directory.version), nodes, revision_bump)
-                break
+                plan = plan_recovery(store, reports, nodes, revision_bump)
+                # A replica that has moved in the meantime would seem to be missing.
+                if store.directory.version == version or is_last_attempt:
+                    break
             except InvalidChangeError as error:
                 # A survivor that has just started, or is creating a replica, will report in a moment.
-                if not isinstance(error, SilentSurvivorError) or asyncio.get_running_loop().time() >= deadline_s:
+                if not isinstance(error, SilentSurvivorError) or is_last_attempt:
                     raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from None
             await asyncio.sleep(0.2)
         if plan.command is not None and not dry_run:
