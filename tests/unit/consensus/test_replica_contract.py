@@ -26,6 +26,7 @@ from quorate.consensus.api.replica import (
     TransferLeadership,
     Wake,
 )
+from quorate.consensus.common.election_timeout import AdaptiveElectionTimeout
 from quorate.consensus.common.validation import MAX_TERM_JUMP, MAX_TERM_OR_INDEX
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.paxos.ballots import NODE_ID_LIMIT, make_ballot
@@ -302,6 +303,17 @@ def test_follower_with_a_slow_disk_still_responds_to_a_new_leader(protocol: str)
     assert cluster.servers[2].running().status().role is Role.LEADER
     settle(cluster)
     assert applied_payloads(cluster, 1) == [b"", b"a", b""]
+
+
+def test_first_quorum_check_waits_as_long_as_a_slow_election(protocol: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AdaptiveElectionTimeout, "election_multiplier", lambda self: 3)
+    cluster = cluster_with_leader(protocol, 3)
+    timeout_ms = cluster.servers[3].running().status().protocol_state["election_timeout_ms"]
+    assert isinstance(timeout_ms, int)
+    for timeouts, role in ((1, Role.LEADER), (2, Role.FOLLOWER)):
+        cluster.now_ms += timeouts * timeout_ms
+        cluster.tick(3)
+        assert cluster.servers[3].running().status().role is role
 
 
 def test_heartbeats_are_aligned_to_multiples_of_the_interval(protocol: str) -> None:

@@ -54,6 +54,11 @@ class BaseLeader(Generic[StateT, ProgressT]):
         self.rounds = HeartbeatRounds()
         self.heartbeat_deadline_ms = self._next_heartbeat_ms()
         """The time at which the next heartbeat is due."""
+        timing = state.timing
+        self._first_quorum_check_ms = state.now_ms + timing.election_timeout_ms * timing.election_multiplier()
+        """The voters get as long for their first response as they had for their votes. After slow elections, they are
+        often still syncing the votes of other groups, and each leader that stepped down would cause further such syncs.
+        """
         self.transfer: PendingTransfer | None = None
         self._pending_config_index = self.noop_index if state.is_config_change_pending() else _NO_PENDING_INDEX
         """When this index is committed, the latest configuration is committed too, and the membership change can
@@ -109,7 +114,7 @@ class BaseLeader(Generic[StateT, ProgressT]):
         if state.now_ms < self.heartbeat_deadline_ms:
             return True
         self._last_contact_ms[state.node_id] = state.now_ms
-        if (
+        if state.now_ms >= self._first_quorum_check_ms and (
             state.now_ms - state.quorum.phase_2.highest_quorum_value(self._last_contact_ms)
             >= state.timing.election_timeout_ms
         ):
