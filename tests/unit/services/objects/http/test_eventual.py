@@ -83,6 +83,7 @@ class Site:
         self.requests: list[tuple[int, Request]] = []
         self.loses_next_response = False
         self.machine = self.cluster.simulation.boot("client")
+        self.cluster.wait_until(lambda: all(self.cluster.frontend(node).catalogue for node in self.urls))
         for node in self.urls:
             self.cluster.run(node, self._listen(node))
 

@@ -58,8 +58,8 @@ class ObjectsHistory:
         self.finished_clients = 0
         self.new_methods: Callable[[], list[str]] = list
         """Returns the methods that rollouts have added, as soon as one node serves them."""
-        self.may_lose_code = False
-        """Whether such a method may be unknown again for a while, because that node has left."""
+        self.may_lose_code: Callable[[], bool] = bool
+        """Returns whether such a method may be unknown again for a while, because that node may have left."""
         self._observed: dict[str, list[tuple[float, int]]] = {}
         """For each `lineage`, the (time, version) pairs at which any client first observed a newer version."""
 

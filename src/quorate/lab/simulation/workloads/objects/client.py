@@ -319,7 +319,7 @@ class WorkloadClient:
         self._session_token = self._session_token.merge(reply.token)
         if (problem := reply.problem) is not None and request.kind == "cell":
             is_new_method = request.name in self._history.new_methods()
-            is_unknown = problem.code == "not_found" and not (is_new_method and self._history.may_lose_code)
+            is_unknown = problem.code == "not_found" and not (is_new_method and self._history.may_lose_code())
             if is_unknown or problem.code == NEWER_SCHEMA or problem.name in ("SchemaMismatchError", "ValidationError"):
                 self._world.fail("rollouts", f"{request.name or 'a read'} failed with a final error: {problem.message}")
         first_indexes = dict(reply.token.indexes) | dict(self._first_token.indexes)

@@ -57,7 +57,8 @@ def _create_scenario(workload: Workload) -> Scenario:
     if (world := workload.world) is not None:
         history.losses = world.shards.invariants.losses
         history.new_methods = lambda: new_methods(world.cluster.served_release)
-        history.may_lose_code = any(injection.fault in CODE_LOSING_FAULTS for injection in plan.injections)
+        loss_times_s = [injection.at_s for injection in plan.injections if injection.fault in CODE_LOSING_FAULTS]
+        history.may_lose_code = lambda: any(at_s <= world.simulation.now_s for at_s in loss_times_s)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
     check_restores = partial(find_restore_violations, workload, client_type.cells, _make_observed_objects)
     return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores)
