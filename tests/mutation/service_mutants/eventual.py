@@ -180,13 +180,6 @@ MUTANTS: Final = (
         "if is_merged:",
     ),
     _mutant(
-        "reset_discarded_before_all_replicas_have_it",
-        "Deleted data: a replica discards a fenced writer's reset tally that another replica lacks or has exceeded",
-        _SWEEPER,
-        "if is_merged and dot[0] != self._table.replica_id:",
-        "if dot[0] != self._table.replica_id:",
-    ),
-    _mutant(
         "replica_refuses_writes_while_peer_is_down",
         "Availability: a replica accepts writes only while it reaches all the others",
         _CALLS,

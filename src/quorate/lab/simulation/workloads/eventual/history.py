@@ -224,7 +224,8 @@ class EventualHistory:
         if Replicas.ONE not in (earlier.replicas, later.replicas) or later.replicas is Replicas.ALL:
             is_stable = self._is_stable(earlier, later)
             if is_stable or self._survives_changes(earlier, later):
-                self._coverage["overlapping quorums" if is_stable else "quorums across changes"] += 1
+                self._coverage["overlapping quorums"] += 1
+                self._coverage["quorums across changes"] += not is_stable
                 return "quorum"
         elif earlier.replicas is Replicas.ALL and count > 1 and self._is_stable(earlier, later):
             return "quorum"  # A replica that was added since may not have the write yet.

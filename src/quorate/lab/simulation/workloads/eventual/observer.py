@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from operator import ge
 from random import Random
 from types import MappingProxyType
@@ -50,11 +50,10 @@ from quorate.lab.simulation.workloads.eventual.history import (
     ReplicaSet,
     RequestRecord,
 )
-from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS
 from quorate.lab.simulation.workloads.objects.frontend import LIST
+from quorate.lab.simulation.workloads.objects.releases import load_release
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.node.sharding.hosted_router import HostedRouter
-from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
@@ -80,11 +79,6 @@ COUNTED_STATS: Final = MappingProxyType(
 )
 
 _decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
-
-
-@cache
-def _load_code() -> UserCode:
-    return UserCode((*DEFINITIONS, Board))
 
 
 def _contents(table: ObjectTable) -> object:
@@ -341,7 +335,7 @@ class ObservedReplica:
         """For each object, the marks that it has, and all that it has had since this node last dropped its slot."""
         self._delayed: dict[tuple[NodeId, bytes], None] = {}
         behavior = ProcessBehavior(0.002, 0.002, has_true_time=False, on_report=self._on_execution)
-        worker = simulated_worker(_load_code(), behavior)
+        worker = simulated_worker(load_release((), Board), behavior)
         self.router: Final = ObjectsRouter(cast(RouterHost, self), config, worker, self._create_server, ObjectsConfig())
         self.table: Final = self.router.eventual.table
 

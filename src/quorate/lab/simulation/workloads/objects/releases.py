@@ -27,7 +27,7 @@ def new_methods(release: tuple[str, ...]) -> list[str]:
 
 
 @lru_cache(maxsize=64)
-def load_release(release: tuple[str, ...]) -> UserCode:
+def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
     """Return the code that results from these changes, each of which is a kind and a serial number."""
     log_fields = [LOG_FIELD, *_names(release, LOG_FIELD, RENAMED_FIELD)]
     log_field = [*log_fields, *_names(release, LOG_FIELD, INCOMPATIBLE)][-1]
@@ -45,7 +45,7 @@ def load_release(release: tuple[str, ...]) -> UserCode:
         **({"upgrade": classmethod(upgrade)} if len(log_fields) > 1 else {}),
     }
     cell = types.new_class("Cell", (CellBase,), {"version": len(log_fields)}, lambda body: body.update(namespace))
-    return UserCode([cell, *DEFINITIONS])
+    return UserCode([cell, *DEFINITIONS, *other_classes])
 
 
 def _names(release: tuple[str, ...], prefix: str, kind: str) -> list[str]:
