@@ -73,9 +73,9 @@ from quorate.services.objects.routing.messages import (
     SubmitCommand,
     ValidateReads,
 )
-from quorate.services.objects.routing.newer_code import NewerCodeClient, NewerCodeServer
 from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
+from quorate.services.objects.schemas.newer_code import NewerCodeClient, NewerCodeServer
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.schemas.scan import PartScanner
 from quorate.services.objects.shard import ShardContext, ShardFrontend

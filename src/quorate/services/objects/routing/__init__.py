@@ -1,6 +1,5 @@
 """Sends each request from the node that received it to the shard that owns its slot.
 
 Start with `locator`, which knows where slots and leaders are. `leader_forwarder` uses it for clients' writes, `reads`
-and `listing` for their reads, and `shard_client` for the requests that shards make of each other. `newer_code` takes
-work that this node's code cannot run to a node whose code can.
+and `listing` for their reads, and `shard_client` for the requests that shards make of each other.
 """

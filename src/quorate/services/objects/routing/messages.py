@@ -106,7 +106,7 @@ class ShardLocation(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """Carries one step of some work to the worker of a node with newer code. See `newer_code`."""
+    """Carries one step of some work to the worker of a node with newer code. See `schemas.newer_code`."""
 
     session_id: int
     step: int

@@ -40,7 +40,7 @@ MAX_CACHE_ENTRIES: Final = 10_000
 
 
 class Fallback(Protocol):
-    """The interface of `routing.newer_code`, which runs work on another node if this node's code cannot."""
+    """The interface of `schemas.newer_code`, which runs work on another node if this node's code cannot."""
 
     def takes_all_work(self) -> bool:
         """Return whether this node's code must not run at all."""
