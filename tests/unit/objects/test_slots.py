@@ -11,11 +11,12 @@ import pytest
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
 from quorate.objects.protocol.slots import (
-    MAX_SEARCHED_VALUES,
+    MAX_PARSED_VALUES,
     SLOT_COUNT,
     PrimaryChooser,
     extend_to_slot,
     find_key_parameter,
+    has_too_many_values,
     hash_tag,
     key_slot,
     primary_slot,
@@ -40,8 +41,8 @@ def test_slots_match_redis_cluster() -> None:
         (rb'{"a": "{ann}', None),
         (rb'{"a": "{\ud800}"}', None),
         (b'{"a": "{\xff}"}', None),
-        (json.dumps({"a": "x" * 100_000, "b": [0] * 100_000, "c": "{ann}"}).encode(), "ann"),
-        (json.dumps({"a": ["{ann}"] + [0] * MAX_SEARCHED_VALUES}).encode(), None),
+        (json.dumps({"a": "x" * 100_000, "c": "{ann}"}).encode(), "ann"),
+        (json.dumps({"a": ["{ann}"] + [0] * MAX_PARSED_VALUES}).encode(), None),
     ],
     ids=["nested", "names", "escapes", "no tag", "unterminated", "surrogate", "not UTF-8", "large", "too many values"],
 )
@@ -55,6 +56,12 @@ def test_primary_slot_does_not_depend_on_order_or_formatting() -> None:
         for order in permutations(members):
             for indent in (None, 20_000):
                 assert primary_slot(json.dumps(dict(order), indent=indent).encode(), "id") == key_slot("ann")
+
+
+def test_limit_on_values_does_not_depend_on_escapes() -> None:
+    for count, is_over in ((MAX_PARSED_VALUES - 1, False), (MAX_PARSED_VALUES, True)):
+        for comma, backslash in ((b",", rb"\\"), (rb"\u002C", rb"\u005c")):
+            assert has_too_many_values(b'{"a": "%bu002c%b"}' % (backslash, comma * count)) == is_over
 
 
 def test_chooser_prefers_tags_then_the_parameter_that_names_an_object() -> None:

@@ -23,8 +23,8 @@ from quorate.objects.protocol.request_id import named_slot
 
 SLOT_COUNT: Final = 16_384
 
-MAX_SEARCHED_VALUES: Final = 10_000
-"""Bounds the nested values of a transaction's arguments that are searched for keys, and so the time for routing."""
+MAX_PARSED_VALUES: Final = 10_000
+"""A node does not parse arguments with more values. A megabyte of them would block its event loop for up to 80 ms."""
 MAX_CANDIDATES: Final = 32
 """`PrimaryChooser` offers at most this many slots of hash tags, of other strings, and at random."""
 
@@ -102,9 +102,22 @@ def find_key_parameter(arguments: bytes, keys: Collection[str]) -> str:
     return ""
 
 
+def has_too_many_values(arguments: bytes) -> bool:
+    """Return whether JSON text may exceed `MAX_PARSED_VALUES`. The answer does not depend on its order or formatting.
+
+    The estimate counts commas and opening brackets, also in strings, where they may be escaped.
+    """
+    if len(arguments) <= MAX_PARSED_VALUES:
+        return False
+    count = len(arguments) - len(arguments.translate(None, b",[{"))
+    if count <= MAX_PARSED_VALUES and b"\\u00" in arguments:
+        count += sum(map(arguments.replace(b"\\\\", b"").lower().count, (b"\\u002c", b"\\u005b", b"\\u007b")))
+    return count > MAX_PARSED_VALUES
+
+
 def _parse_arguments(arguments: bytes) -> dict[str, Any]:
     try:
-        return _decode_object(arguments)
+        return {} if has_too_many_values(arguments) else _decode_object(arguments)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return {}  # The worker reports invalid arguments.
 
@@ -114,14 +127,10 @@ def _strings(values: list[Any]) -> list[str]:
 
 
 def _strings_by_depth(values: list[Any]) -> Iterator[list[str]]:
-    """Yield the strings and member names at each depth. A depth is searched in full or not at all, in any order."""
-    budget = MAX_SEARCHED_VALUES
+    """Yield the strings and member names at each depth."""
     while values:
         yield [value for value in values if type(value) is str]
         containers = [value for value in values if type(value) in (list, dict)]
-        budget -= sum(map(len, containers))
-        if budget < 0:
-            return
         values = [child for each in containers for child in (each if type(each) is list else (*each, *each.values()))]
 
 

@@ -13,6 +13,8 @@ from google.protobuf.message import Message
 import quorate
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.discovery import Instance
+from quorate.client.recipes.wait_queue import Claim
+from quorate.client.shared.exactly_once import SessionEnded
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
@@ -22,6 +24,25 @@ from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_al
 def client(address: str) -> Iterator[quorate.Client]:
     with quorate.Client(address, name="tester") as client:
         yield client
+
+
+@pytest.mark.parametrize("was_sent", [False, True])
+def test_update_is_refused_only_if_no_attempt_was_sent(
+    client: quorate.Client, monkeypatch: pytest.MonkeyPatch, was_sent: bool
+) -> None:
+    ended = SessionEnded("the session has ended")
+    ended.__cause__ = quorate.OutcomeUnknown("no response") if was_sent else None
+    errors = [quorate.Refused("the disk is full"), ended]
+
+    async def fail(*arguments: object) -> None:
+        raise errors.pop()
+
+    with client.register("updated", address="10.0.0.7:8000", zone="a") as registration:
+        with monkeypatch.context() as patch, pytest.raises(quorate.OutcomeUnknown if was_sent else quorate.Refused):
+            patch.setattr(Claim, "enqueue", fail)
+            registration.update(zone="b")
+        registration.update(state="draining")
+        assert client.service("updated").pick().details["zone"] == ("b" if was_sent else "a")
 
 
 def test_instance_is_registered_during_its_block(client: quorate.Client) -> None:

@@ -58,7 +58,7 @@ from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
     Task,
-    canonical_json,
+    normalize_arguments,
     object_key,
     parse_object_key,
     request_fingerprint,
@@ -147,7 +147,7 @@ class QueuedCall:
         self.is_retry = self.is_retry or other.is_retry
 
     def _content(self) -> tuple[ObjectName, str, bytes, bytes]:
-        return self.target, self.call.method, canonical_json(self.call.arguments), self.task_id
+        return self.target, self.call.method, normalize_arguments(self.call.arguments), self.task_id
 
     def respond(self, result: RequestResult) -> None:
         """Send the result to all waiting callers."""

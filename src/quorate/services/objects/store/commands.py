@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from typing import Annotated, Final, TypeAlias
-from zlib import crc32
+from zlib import adler32, crc32
 
 import msgspec
 
@@ -12,7 +12,7 @@ from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpe
 from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_part
 from quorate.objects.protocol.session_token import SessionToken
-from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
+from quorate.objects.protocol.slots import SLOT_COUNT, has_too_many_values, key_slot
 from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.common.shard_map import SlotMove, SlotSpans
 from quorate.services.common.table import Rows
@@ -82,9 +82,16 @@ _decode_json: Final = msgspec.json.Decoder(float_hook=_parse_float).decode
 _encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
 
 
-def canonical_json(text: bytes) -> bytes:
-    """Return the same text for all ways of ordering and formatting one JSON value. Invalid JSON stays unchanged."""
+def normalize_arguments(text: bytes) -> bytes:
+    """Return the same bytes for all ways of ordering and formatting one JSON value. Invalid JSON stays unchanged.
+
+    Text with too many values is reduced to its length and the sum of its bytes, without the whitespace. That ignores
+    the order of members too, but not how a number or a character is written.
+    """
     try:
+        if has_too_many_values(text):
+            compact = msgspec.json.format(text, indent=-1)
+            return b"%d %d" % (len(compact), adler32(compact) & 0xFFFF)
         return _encode_sorted(_decode_json(text))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return text
@@ -92,7 +99,7 @@ def canonical_json(text: bytes) -> bytes:
 
 def request_fingerprint(target: ObjectName, call: Call) -> int:
     """Return a checksum of a request's content, which distinguishes a retry from another request with the same id."""
-    return crc32(canonical_json(call.arguments), crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))
+    return crc32(normalize_arguments(call.arguments), crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))
 
 
 class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 
-from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.request_id import make_request_id
-from quorate.objects.protocol.slots import key_slot
+from quorate.objects.protocol.slots import MAX_PARSED_VALUES, key_slot
 from quorate.services.objects.execution.result import RequestResult, is_recorded
+from quorate.services.objects.store.commands import request_fingerprint
 from quorate.services.objects.store.store import MAX_STATE_BYTES
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS
 from tests.unit.services.objects.transactions.bank import Bank
@@ -27,6 +28,14 @@ def test_retry_with_reordered_members_takes_effect_once() -> None:
     for arguments in (b'{"n":1,"more":"a"}', b' {"more": "\\u0061", "n": 1.0}'):
         call = bank.frontend(0).call(ObjectName("cell", to), "add", arguments, request_id="job-2", is_retry=True)
         assert bank.run(0, call).value == b"2"
+
+
+def test_fingerprint_of_many_values_ignores_their_order() -> None:
+    def fingerprint(indent: int | None, **arguments: object) -> int:
+        return request_fingerprint(ObjectName("", "add"), Call("", json.dumps(arguments, indent=indent).encode()))
+
+    many = [0] * 2 * MAX_PARSED_VALUES
+    assert fingerprint(None, a=many, b=1) == fingerprint(2, b=1, a=many) != fingerprint(None, a=many, b=2)
 
 
 def test_generated_id_avoids_a_shard_that_is_down() -> None:
