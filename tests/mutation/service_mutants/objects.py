@@ -34,6 +34,16 @@ MUTANTS: Final = (
         Change(_WORKER_CLIENT, " or is_unknown_target(problem)", ""),
     ),
     _mutant(
+        "task_arguments_are_not_checked",
+        "Pending tasks keep their meaning: code is accepted although it has renamed a field in a task's argument",
+        Change("quorate.objects.model.schema", "if can_be_scheduled and (message", "if False and (message"),
+    ),
+    _mutant(
+        "task_needs_no_schema",
+        "Pending tasks keep their meaning: a task is stored without the number of the schema of its arguments",
+        Change("quorate.objects.worker.history", "replace(spec, schema=number, body=body)", "replace(spec, body=body)"),
+    ),
+    _mutant(
         "commit_on_changed_objects",
         "No lost updates: a commit does not compare revisions and overwrites concurrent changes",
         Change(_STORE, "if (0 if row is None else row[0]) != expected:", "if expected is None:"),

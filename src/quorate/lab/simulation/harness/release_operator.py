@@ -21,6 +21,9 @@ UNSET_FIELD: Final = "unset field"
 """An added field that the code never sets. This release is rolled back."""
 INCOMPATIBLE: Final = "incompatible change"
 """A field is renamed without an upgrade. This release must be refused, and is then rolled back."""
+RENAMED_ARGUMENT: Final = "renamed argument"
+"""A field is renamed in the argument of a task that is always pending. This release must be refused too."""
+REFUSED_CHANGES: Final = (INCOMPATIBLE, RENAMED_ARGUMENT)
 COVERAGE_KEYS: Final = MappingProxyType(
     {
         ADDED_FIELD: "rollouts of an added field",
@@ -28,6 +31,7 @@ COVERAGE_KEYS: Final = MappingProxyType(
         NEW_METHOD: "rollouts of a new method",
         UNSET_FIELD: "rollbacks of an added field",
         INCOMPATIBLE: "releases refused",
+        RENAMED_ARGUMENT: "releases refused for their tasks",
     }
 )
 HANDED_OVER_KEY: Final = "work handed to newer code"
@@ -97,7 +101,7 @@ class ReleaseOperator:
         release, is_refused = self._cluster.machine(node).release, router.schemas.is_refused
         if release != self._target or (router.catalogue is None and not is_refused):
             return False
-        if is_refused != any(change.startswith(INCOMPATIBLE) for change in release):
+        if is_refused != any(change.startswith(REFUSED_CHANGES) for change in release):
             text = f"node {node} has {'refused' if is_refused else 'accepted'} the release with {', '.join(release)}"
             self._world.on_violation(Violation("releases", text))
         if release == self._stable:
@@ -107,8 +111,8 @@ class ReleaseOperator:
     def _on_verdict(self) -> None:
         self._awaited = None
         self._next_step_s = self._world.simulation.now_s + self._random.uniform(0, 2 * self._pause_s)
-        if self._change == INCOMPATIBLE and self._target != self._stable:
-            self._world.coverage[COVERAGE_KEYS[INCOMPATIBLE]] += 1
+        if self._change in REFUSED_CHANGES and self._target != self._stable:
+            self._world.coverage[COVERAGE_KEYS[self._change]] += 1
 
     def _start_rollout(self) -> None:
         if not self._changes:
@@ -117,7 +121,7 @@ class ReleaseOperator:
         self._cluster.release_count += 1
         self._target = (*self._stable, f"{self._change} {self._cluster.release_count}")
         self._remaining = self._random.sample([*self._world.in_service], len(self._world.in_service))
-        if self._change == INCOMPATIBLE:
+        if self._change in REFUSED_CHANGES:
             del self._remaining[max(self._random.randrange(len(self._remaining)), 1) :]
         elif self._change == UNSET_FIELD:
             del self._remaining[self._random.randint(1, len(self._remaining)) :]
@@ -134,7 +138,7 @@ class ReleaseOperator:
         self._remaining = [node for node in outdated if node in self._world.in_service]
         if not self._remaining:
             self._cluster.releases.update(dict.fromkeys(outdated, self._stable))
-            self._world.coverage[COVERAGE_KEYS[self._change]] += self._change != INCOMPATIBLE
+            self._world.coverage[COVERAGE_KEYS[self._change]] += self._change not in REFUSED_CHANGES
             self._change = ""
 
     def _deploy(self, node: int) -> None:

@@ -48,8 +48,14 @@ class CellBase(Object):
         log: list[str] = next(value for name, value in vars(self).items() if name.startswith(LOG_FIELD))
         return log
 
+    def _schedule_reminder(self) -> None:
+        """Schedule a task that stays pending. Each release defines its argument."""
+        raise NotImplementedError
+
     def touch(self, id: str, then: FollowUp | None = None) -> int:
         """Append the request id, schedule the follow-up if there is one, and return the new version."""
+        if not self._log():
+            self._schedule_reminder()
         self._log().append(id)
         for name in vars(self):
             if name.startswith("length"):

@@ -5,20 +5,25 @@ The requests of the workload therefore meet older and newer data, and all of its
 
 from __future__ import annotations
 
+import dataclasses
 import types
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 from quorate.lab.simulation.harness.release_operator import (
     ADDED_FIELD,
     INCOMPATIBLE,
     NEW_METHOD,
+    RENAMED_ARGUMENT,
     RENAMED_FIELD,
     UNSET_FIELD,
 )
 from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS, LOG_FIELD, CellBase, FollowUp
 from quorate.objects.model.loader import UserCode
+
+REMINDER_DELAY_S: Final = 1e9
+"""Longer than any run, so that each cell has a pending task."""
 
 
 def new_methods(release: tuple[str, ...]) -> list[str]:
@@ -42,6 +47,7 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
         log_field: [],
         **dict.fromkeys(added_fields, 0),
         **{name: _make_method(name) for name in new_methods(release)},
+        **_make_reminder(["amount", *_names(release, "amount", RENAMED_ARGUMENT)][-1]),
         **({"upgrade": classmethod(upgrade)} if len(log_fields) > 1 else {}),
     }
     cell = types.new_class("Cell", (CellBase,), {"version": len(log_fields)}, lambda body: body.update(namespace))
@@ -50,6 +56,20 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
 
 def _names(release: tuple[str, ...], prefix: str, kind: str) -> list[str]:
     return [f"{prefix}_{change.split()[-1]}" for change in release if change.startswith(kind)]
+
+
+def _make_reminder(field: str) -> dict[str, Callable[..., None]]:
+    """Return the methods that schedule and run a task whose argument has this field, which has a default."""
+    reminder_type = dataclasses.make_dataclass("Reminder", [(field, int, 0)])
+
+    def _schedule_reminder(self: Any) -> None:
+        self.later(REMINDER_DELAY_S).call(type(self)._remind, self.key, reminder_type(1))
+
+    def _remind(self: CellBase, reminder: Any) -> None:
+        raise AssertionError("a reminder is never due")
+
+    _remind.__annotations__["reminder"] = reminder_type
+    return {"_schedule_reminder": _schedule_reminder, "_remind": _remind}
 
 
 def _make_method(name: str) -> Callable[..., int]:
