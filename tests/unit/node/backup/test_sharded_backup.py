@@ -120,7 +120,7 @@ class ShardedCluster(Cluster):
             assert isinstance(store, ObjectsStore)
             row = store.objects.get(object_key(cell))
             assert row is not None
-            counts.append(msgspec.msgpack.decode(row[1])[1]["n"])
+            counts.append(msgspec.msgpack.decode(row[1])[2]["n"])
         return counts
 
     def kill_all(self) -> None:
