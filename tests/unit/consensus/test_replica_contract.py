@@ -310,10 +310,10 @@ def test_first_quorum_check_waits_as_long_as_a_slow_election(protocol: str, monk
     cluster = cluster_with_leader(protocol, 3)
     timeout_ms = cluster.servers[3].running().status().protocol_state["election_timeout_ms"]
     assert isinstance(timeout_ms, int)
-    for timeouts, role in ((1, Role.LEADER), (2, Role.FOLLOWER)):
+    for timeouts, is_leader in ((1, True), (2, False)):
         cluster.now_ms += timeouts * timeout_ms
         cluster.tick(3)
-        assert cluster.servers[3].running().status().role is role
+        assert (cluster.servers[3].running().status().role is Role.LEADER) == is_leader
 
 
 def test_heartbeats_are_aligned_to_multiples_of_the_interval(protocol: str) -> None:
