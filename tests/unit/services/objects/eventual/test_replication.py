@@ -180,7 +180,8 @@ def test_corrupt_last_wal_block_does_not_make_a_node_reuse_its_dots() -> None:
     cluster.sleep(2)
     cluster.write(0, "ann", "add", item="last block", replicas=Replicas.ALL)
     cluster.nodes.kill(0)
-    disk, path = cluster.nodes.disks[0], f"log/{cluster.nodes.disks[0].list('log')[0]}"
+    disk = cluster.nodes.disks[0]
+    [path] = [f"log/{name}" for name in disk.list("log") if b"last block" in disk.read(f"log/{name}")]
     disk.flip_bit(path, 8 * disk.read(path).index(b"last block"))
     cluster.isolate(0)
     cluster.restart(0)
