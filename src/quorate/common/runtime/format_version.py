@@ -16,8 +16,8 @@ import msgspec
 
 from quorate._version import __version__
 
-OLDEST: Final = 11
-NEWEST: Final = 11
+OLDEST: Final = 12
+NEWEST: Final = 12
 """Until the first release, raise `OLDEST` and `NEWEST` together. Never reuse a number: development data may have it."""
 
 

@@ -44,7 +44,7 @@ from quorate.net.peer.shared_secret_auth import AuthRequest, SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.storage.datadir.metadata import is_incarnation
 
-WIRE_VERSION: Final = 6
+WIRE_VERSION: Final = 7
 """The version of the framing and of this handshake. It can stay the same as long as nodes can exchange their supported
 formats.
 """

@@ -14,7 +14,7 @@ from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.ownership import StateRange
 from quorate.services.objects.store.recovery import RecoveryState
 
-FORMAT_VERSION: Final = 4
+FORMAT_VERSION: Final = 5
 TABLE_COUNT: Final = 8
 
 
