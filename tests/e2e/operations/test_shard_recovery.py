@@ -10,8 +10,8 @@ import pytest
 import quorate
 from quorate.objects.protocol.slots import key_slot
 from tests.support.e2e import bank
-from tests.support.e2e.cluster import READY_TIMEOUT_S, fail, succeed
-from tests.support.e2e.shards import change, shard_list, wait_until_healthy
+from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually, fail, succeed
+from tests.support.e2e.shards import change, shard_list
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -65,6 +65,10 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
     assert "declared lost" in returning.log_text()
     shutil.rmtree(returning.data)
     cluster.start_node(returning)
-    cluster.wait_settled(voters=range(5))
-    wait_until_healthy(cluster)
+
+    def are_all_voters() -> bool:
+        members = cluster.members()
+        return members is not None and [member["voter"] for member in members["members"]] == [True] * 5
+
+    eventually(are_all_voters, "the lost nodes are voters again")
     assert "nothing to recover" in change(cluster, "shard", "recover", *lost, "--yes")
