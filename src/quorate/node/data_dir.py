@@ -20,8 +20,7 @@ from quorate.node.config.protocols import (
     parse_protocols,
     parse_stored_protocols,
 )
-from quorate.node.disaster_recovery import apply_entries
-from quorate.node.replication.decode_check import decoding
+from quorate.node.replication.decode_check import apply_entries, decoding
 from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.node.sharding.local_log import is_local_group
 from quorate.services.membership.store import ClusterStore

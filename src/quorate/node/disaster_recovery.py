@@ -69,7 +69,7 @@ from quorate.node.config.protocols import (
     parse_stored_protocols,
     strip_quorum_sizes,
 )
-from quorate.node.replication.decode_check import check_log, decoding, load_snapshot
+from quorate.node.replication.decode_check import apply_entries, check_log, decoding, effective_entries, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.node.sharding.local_log import LOCAL_SERVICE, first_group_of, is_local_group, local_group_of
@@ -443,24 +443,6 @@ def group_records(members: ClusterStore, protocol_spec: str) -> dict[int, GroupR
     return {group: GroupRecord(group, name, protocols[name]) for group, name in names.items() if name in protocols}
 
 
-def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> int:
-    """Apply log entries, committed or not, and return the log's timestamp after them.
-
-    `time_ms` is the log's timestamp before the entries. Raises msgspec.`DecodeError` or `UnknownFormatError`.
-    """
-    codec = PayloadCodec()
-    for entry in entries:
-        if entry.payload and not is_configuration(entry.payload):
-            payload = codec.decode(entry.payload)
-            store.cluster_format = max(store.cluster_format, payload.format)
-            time_ms = max(time_ms, payload.time_ms)
-            for batch in payload.batches:
-                applied_count = 0
-                while applied_count < len(batch.commands):
-                    applied_count += len(store.apply(batch.commands[applied_count:], time_ms))
-    return time_ms
-
-
 # --- helpers ---------------------------------------------------------------------------------
 
 
@@ -515,19 +497,6 @@ def _stores_of(loaded: Mapping[int, LoadedStore]) -> dict[int, RestorableStore]:
 def _require_cluster_group(groups: Collection[int]) -> None:
     if CLUSTER_GROUP not in groups:
         raise RecoveryError("the membership is missing: there is no data for the cluster group")
-
-
-def effective_entries(recovered: RecoveredState, protocol: ConsensusProtocol) -> Iterator[Entry]:
-    """Yield the entries that a replica would apply once the gaps in its log are filled.
-
-    In Paxos, an entry with commands is void unless it directly follows a valid entry of the same ballot.
-    """
-    index, term = recovered.compacted.index, recovered.compacted.term
-    for entry in recovered.entries:
-        is_contiguous = (entry.index, entry.term) == (index + 1, term)
-        if is_contiguous or not protocol.allows_gaps or not entry.payload or is_configuration(entry.payload):
-            index, term = entry.index, entry.term
-            yield entry
 
 
 def _snapshot_chunks(store: Store, time_ms: int, configuration: bytes) -> Iterator[bytes]:

@@ -14,7 +14,7 @@ import msgspec
 
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import decode_configuration, is_configuration
-from quorate.consensus.api.records import RecoveredState
+from quorate.consensus.api.records import Entry, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.node.replication.messages import PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
@@ -69,3 +69,34 @@ def load_snapshot(description: str, chunks: Iterable[bytes], store: Store) -> Sn
             loader.feed(chunk)
         loader.finish()
     return header
+
+
+def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> int:
+    """Apply log entries, committed or not, and return the log's timestamp after them.
+
+    `time_ms` is the log's timestamp before the entries. Raises msgspec.`DecodeError` or `UnknownFormatError`.
+    """
+    codec = PayloadCodec()
+    for entry in entries:
+        if entry.payload and not is_configuration(entry.payload):
+            payload = codec.decode(entry.payload)
+            store.cluster_format = max(store.cluster_format, payload.format)
+            time_ms = max(time_ms, payload.time_ms)
+            for batch in payload.batches:
+                applied_count = 0
+                while applied_count < len(batch.commands):
+                    applied_count += len(store.apply(batch.commands[applied_count:], time_ms))
+    return time_ms
+
+
+def effective_entries(recovered: RecoveredState, protocol: ConsensusProtocol) -> Iterator[Entry]:
+    """Yield the entries that a replica would apply once the gaps in its log are filled.
+
+    In Paxos, an entry with commands is void unless it directly follows a valid entry of the same ballot.
+    """
+    index, term = recovered.compacted.index, recovered.compacted.term
+    for entry in recovered.entries:
+        is_contiguous = (entry.index, entry.term) == (index + 1, term)
+        if is_contiguous or not protocol.allows_gaps or not entry.payload or is_configuration(entry.payload):
+            index, term = entry.index, entry.term
+            yield entry

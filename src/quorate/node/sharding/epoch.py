@@ -15,7 +15,7 @@ from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.node.disaster_recovery import apply_entries, effective_entries
+from quorate.node.replication.decode_check import apply_entries, effective_entries
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import ReplicaReport
 from quorate.node.replication.snapshot_header import SnapshotHeader

@@ -155,7 +155,8 @@ def _find_lost_incarnations(store: ClusterStore, reports: Reports, nodes: Collec
             if node not in declared_before:
                 raise InvalidChangeError(f"there is no node {node}; the members are {format_ids(sorted(members))}")
         elif reports.get(node) is None:
-            if member.incarnation:
+            # A repeated request must not fence the empty data directory with which the node is just rejoining.
+            if member.incarnation and (member.voter or node not in declared_before):
                 lost[node] = member.incarnation
         elif not member.auto_promote and node not in declared_before:
             raise InvalidChangeError(f"node {node} is running with its data, so it is not lost: stop it, or omit it")
