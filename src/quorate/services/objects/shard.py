@@ -42,7 +42,7 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
-from quorate.services.objects.store.commands import OPAQUE_PREFIX, make_result_key
+from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, make_result_key
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
@@ -138,16 +138,19 @@ class ShardFrontend:
         """Return the session token for this replica's current state."""
         return session_token(self.store, self.group)
 
-    async def submit(self, command: bytes, term: int | None = None, rows: int = 0) -> ApplyResult | RejectReason | None:
+    async def submit(
+        self, command: bytes, term: int | None = None, rows: int = 0, commit: Commit | None = None
+    ) -> ApplyResult | RejectReason | None:
         """Replicate an encoded store command. Return its result or its rejection, or None if the outcome is unknown.
 
         Args:
             command: The encoded command.
             term: If given, the command is valid only while this node leads in this term. See `Group.submit`.
             rows: The number of rows that the command writes, from which its cost is estimated.
+            commit: The commit inside the command, if the quota must still allow it when the command leaves the queue.
         """
-        waiter = FutureWaiter()
-        submit_commit(self.group, command, waiter, rows, term)
+        waiter, is_over_quota = FutureWaiter(), None if commit is None else partial(self.quota.rejects, commit)
+        submit_commit(self.group, command, waiter, rows, term, is_over_quota=is_over_quota)
         return await waiter.future
 
     async def read_index(self) -> bool:

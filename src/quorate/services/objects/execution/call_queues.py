@@ -524,7 +524,8 @@ class CallQueues:
         if command is None:
             self._group.read_index(partial(self._on_read_index, batch))
         elif not self._quota.rejects(command):
-            submit_commit(self._group, self._encode(command), batch, len(command.tasks), self._term)
+            encoded, is_over_quota = self._encode(command), partial(self._quota.rejects, command)
+            submit_commit(self._group, encoded, batch, len(command.tasks), self._term, is_over_quota=is_over_quota)
         elif len(batch.calls) > 1:
             self._retry_unbatched(batch)
         else:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from quorate.services.api import Cost, Flows, Group, RejectReason
-from quorate.services.objects.store.store import ApplyResult
+from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
 
 MAX_SIMPLE_ROWS: Final = 32
 """A commit that writes at most this many objects and tasks needs no `Cost`."""
 COMMIT_FLOW: Final = "commits"
 """All commits share one flow, because a transaction may have read the writes of any earlier commit."""
-_DEPENDENT: Final = Flows(lambda _: COMMIT_FLOW)
-_INDEPENDENT: Final = Flows(lambda _: COMMIT_FLOW, is_ordered=False)
 
 
 class Waiter(Protocol):
@@ -48,8 +47,30 @@ class FutureWaiter:
 
 
 def submit_commit(
-    group: Group, command: bytes, waiter: Waiter, rows: int, term: int | None = None, *, is_dependent: bool = False
+    group: Group,
+    command: bytes,
+    waiter: Waiter,
+    rows: int,
+    term: int | None = None,
+    *,
+    is_dependent: bool = False,
+    is_over_quota: Callable[[], bool] | None = None,
 ) -> None:
-    """Submit a commit that writes `rows` objects and tasks. Unless it `is_dependent`, it may overtake large ones."""
+    """Submit a commit that writes `rows` objects and tasks. Unless it `is_dependent`, it may overtake large ones.
+
+    If the commit has to queue, the commits ahead of it may use up the quota. It is aborted if `is_over_quota` then
+    returns True. As after any abort, its request is executed again, and so meets the regular check of the quota.
+    """
+
+    def recheck(_command: bytes, _waiter: object) -> bool:
+        if is_over_quota is None or not is_over_quota():
+            return True
+        waiter.on_applied(Aborted(AbortReason.OVER_QUOTA))
+        return False
+
     cost = None if rows <= MAX_SIMPLE_ROWS else lambda _: Cost(rows)
-    group.submit([command], [waiter], term, _DEPENDENT if is_dependent else _INDEPENDENT, cost)
+    group.submit([command], [waiter], term, Flows(_flow_of, recheck, is_ordered=is_dependent), cost)
+
+
+def _flow_of(_waiter: object) -> str:
+    return COMMIT_FLOW

@@ -116,7 +116,7 @@ SWEEP_BATCH_SIZE: Final = 500
 
 
 class AbortReason(enum.Enum):
-    """The reason why the objects store did not apply a command from the log."""
+    """The reason why the objects store did not apply a command."""
 
     CONFLICT = "an object has another revision"
     DUPLICATE = "the request already has a result"
@@ -127,10 +127,11 @@ class AbortReason(enum.Enum):
     LOCKED = "a prepared transaction holds a conflicting lock, or the slot is draining"
     ATTEMPT_ABORTED = "the attempt was aborted or has passed its deadline"
     RETIRED_SCHEMA = "a state or task belongs to a retired schema"
+    OVER_QUOTA = "the storage quota was reached while the command was queued, so it never entered the log"
 
 
 class Aborted(msgspec.Struct, frozen=True, array_like=True):
-    """The result of a command that the objects store rejected at apply time without changing any data."""
+    """The result of a command that the objects store did not apply. No data has changed."""
 
     reason: AbortReason
     key: bytes = b""

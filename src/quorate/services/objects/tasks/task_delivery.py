@@ -215,7 +215,7 @@ class TaskDelivery:
             effects = Commit(reads, writes, (), (*claim, *(Task(spec, key) for spec in result.tasks)), slot=slot)
             if self._replica.quota.rejects(effects):
                 return TaskOutcome(TaskStatus.FAILED, over_quota().problem)
-            applied = await self._replica.submit(_encode(wrap(effects)), term, len(effects.tasks))
+            applied = await self._replica.submit(_encode(wrap(effects)), term, len(effects.tasks), effects)
         finally:
             lock.release()
         return TaskOutcome(TaskStatus.DONE if isinstance(applied, int) else TaskStatus.RETRY)

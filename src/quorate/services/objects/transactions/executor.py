@@ -472,7 +472,8 @@ class TransactionExecutor:
         txn.in_doubt = True
         is_dependent = any(isinstance(read_version, bytes) for _, read_version in command.reads)
         rows = len(command.writes) + len(command.tasks)
-        submit_commit(self._group, msgspec.msgpack.encode(command), waiter, rows, is_dependent=is_dependent)
+        encoded, is_over_quota = msgspec.msgpack.encode(command), partial(self._replica.quota.rejects, command)
+        submit_commit(self._group, encoded, waiter, rows, is_dependent=is_dependent, is_over_quota=is_over_quota)
         return waiter.future
 
     async def _commit_locally(

@@ -91,7 +91,7 @@ class Participant:
             if replica.quota.rejects(commit):
                 return Vote(is_over_quota=True)
             command, rows = msgspec.msgpack.encode(request.prepare), len(commit.writes) + len(commit.tasks)
-            result = await replica.submit(command, replica.group.leadership.term, rows)
+            result = await replica.submit(command, replica.group.leadership.term, rows, commit)
         finally:
             self._unlock(request.lock_id)
         if isinstance(result, int):

@@ -11,6 +11,7 @@ from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.call_queues import CallQueues
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.speculative_state import SpeculativeState
+from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 
 
@@ -37,7 +38,7 @@ class Replica(Protocol):
     def session_token(self) -> SessionToken: ...
 
     async def submit(
-        self, command: bytes, term: int | None = None, rows: int = 0
+        self, command: bytes, term: int | None = None, rows: int = 0, commit: Commit | None = None
     ) -> ApplyResult | RejectReason | None: ...
 
     async def read_index(self) -> bool: ...

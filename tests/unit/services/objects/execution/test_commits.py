@@ -1,12 +1,14 @@
-"""Tests that large commits do not delay small ones, unless the small ones depend on them."""
+"""Tests that large commits do not delay small ones, unless the small ones depend on them, or overshoot the quota."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any, cast
 
 from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
-from quorate.services.objects.execution.commits import COMMIT_FLOW, submit_commit
+from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, submit_commit
+from quorate.services.objects.store.store import Aborted, AbortReason
 from tests.support.fake_groups import FakeGroupBase
 
 
@@ -56,3 +58,15 @@ def test_commit_of_many_rows_waits_for_the_previous_one() -> None:
         group.commit(name, rows=1_000)
     group.commit(b"c", rows=2)
     assert [group.names, group.apply_all()] == [b"ac", b"acb"]
+
+
+def test_queued_commits_are_aborted_once_the_quota_is_reached() -> None:
+    async def check() -> None:
+        group, waiters = FakeGroup(), [FutureWaiter() for _ in range(4)]
+        for name, waiter in zip((b"A", b"B", b"C"), waiters, strict=False):
+            submit_commit(cast(Any, group), name * WINDOW, waiter, 1, is_over_quota=lambda: len(group.names) >= 2)
+        submit_commit(cast(Any, group), b"D" * WINDOW, waiters[3], 1, is_over_quota=lambda: False)
+        assert [group.apply_all(), group.apply_all()] == [b"AB", b"ABD"]
+        assert waiters[2].future.result() == Aborted(AbortReason.OVER_QUOTA)
+
+    asyncio.run(check())
