@@ -22,9 +22,13 @@ from tests.support.marks import integration
 @pytest.mark.parametrize(("nodes", "shards", "duration_s"), [(3, 1, 4.0), *integration((5, 3, 20.0))])
 def test_eventual_workload_passes_under_all_faults(nodes: int, shards: int, duration_s: float) -> None:
     options = PlanOptions(service="eventual", nodes=nodes, shards=shards, duration_s=duration_s, operations_per_s=50)
-    result = run_seed(3, options)
-    assert result.violation is None
-    assert all(result.coverage[name] for name in ("writes at level one", "overlapping quorums", "boards deleted"))
+    missing = {"writes at level one", "overlapping quorums", "boards deleted"}
+    for seed in range(5):  # The faults of a single seed may leave no quorum for the whole run.
+        result = run_seed(seed, options)
+        assert result.violation is None
+        if not (missing := {name for name in missing if not result.coverage[name]}):
+            return
+    pytest.fail(f"no seed covered {sorted(missing)}")
 
 
 class Script:
