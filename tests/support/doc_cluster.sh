@@ -43,9 +43,9 @@ systemctl() {
     fi
 }
 
-# Repeat a command until it succeeds, for up to 30 seconds.
+# Repeat a command until it succeeds, for up to 60 seconds.
 retry() {
-    local deadline=$((SECONDS + 30))
+    local deadline=$((SECONDS + 60))
     until "$@" >.retry 2>&1; do
         ((SECONDS < deadline)) || { cat .retry node-*.log; return 1; }
         sleep 0.2

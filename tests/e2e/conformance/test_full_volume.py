@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -51,7 +52,8 @@ def test_full_volume_allows_a_backup_and_recovers_after_deletions(
             keys.append(key)
         # A volume can also be full only until the next snapshot has truncated the WAL.
         log = driver.node.log_text()
-        return log.rfind("could not be taken") > log.rfind("took a snapshot") and len(log) == log_start
+        attempts = re.findall(r"snapshotter: .*(could not be taken|took a snapshot)", log)
+        return attempts[-1:] == ["could not be taken"] and len(log) == log_start
 
     eventually(is_full_for_good, "writes are rejected and no snapshot fits")
     assert driver.node.require_status().disk_full
