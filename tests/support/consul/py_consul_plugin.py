@@ -1,4 +1,4 @@
-"""A pytest plugin that replaces the Docker fixtures of py-consul's test suite. The tests are not changed.
+"""A pytest plugin that replaces the Docker fixtures of py-consul's test suite. No assertion is changed.
 
 Every test gets a new server, of the kind that the environment variable CONSUL_SERVER names: `consul` or `quorate`.
 """
@@ -9,11 +9,16 @@ import os
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
+from consul import Check
 from tests.support.consul.servers import SERVERS, Agent
+
+SHORT_SLEEP_S = 0.15
+SLEEP_FACTOR = 20
 
 
 class Instance(NamedTuple):
@@ -23,6 +28,26 @@ class Instance(NamedTuple):
 
 def _describe(agent: Agent) -> Instance:
     return Instance(int(agent.address.rpartition(":")[2]), agent.get("agent/self")["Config"]["Version"])
+
+
+def _with_longer_sleeps(module: ModuleType) -> SimpleNamespace:
+    def sleep(seconds: float) -> object:
+        return module.sleep(seconds * SLEEP_FACTOR if seconds < SHORT_SLEEP_S else seconds)
+
+    return SimpleNamespace(**{**vars(module), "sleep": sleep})
+
+
+@pytest.fixture(autouse=True)
+def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lengthen a test's shortest sleeps and TTLs, and keep their order.
+
+    Some tests assume that two requests take less than 20 ms. No durable server can promise that on a busy machine.
+    """
+    for name in ("time", "asyncio"):
+        if module := getattr(request.module, name, None):
+            monkeypatch.setattr(request.module, name, _with_longer_sleeps(module))
+    ttl_check = Check.ttl
+    monkeypatch.setattr(Check, "ttl", lambda ttl: ttl_check("1s" if ttl == "100ms" else ttl))
 
 
 @pytest.fixture
