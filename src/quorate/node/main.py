@@ -14,7 +14,7 @@ from functools import partial
 from typing import NoReturn
 
 from quorate.common.runtime.format_version import UnknownFormatError
-from quorate.common.runtime.log_config import NonBlockingHandler, configure_logging
+from quorate.common.runtime.log_config import configure_logging
 from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
@@ -57,7 +57,7 @@ _SYSTEM_ERRORS = (WalSyncError, OSError)
 
 def run_node(config: NodeConfig) -> int:
     """Run a node until SIGTERM, SIGINT or a failure, and return the exit code. Blocks."""
-    configure_logging(config.log, config.node, NonBlockingHandler())
+    configure_logging(config.log, config.node)
     tune_collector()
     # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/internals/storage.md,
     # "How to sync").

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
@@ -32,7 +33,7 @@ from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerPro
 pytestmark = pytest.mark.processes
 
 CODE = """
-import os, re, subprocess, sys, time
+import logging, os, re, subprocess, time
 import quorate
 
 print("nobody takes this for a message")
@@ -60,12 +61,15 @@ class Wild(quorate.Object):
             eaten.append(bytes(1 << 25))
 
     def confuse(self) -> None:
-        sys.stderr.close()  # where our traces go
+        logging.Logger.handle = None  # the worker cannot log the error
         raise RuntimeError
 
     def keep(self) -> None:
         while True:
             KEPT.append(bytes(1 << 20))
+
+    def complain(self) -> None:
+        raise RuntimeError("x" * 100_000)
 
     def die(self) -> None:
         os._exit(3)
@@ -84,8 +88,8 @@ async def spin(t: quorate.Transaction) -> None:
 class WorkerHarness:
     """Runs a worker process and receives its messages."""
 
-    def __init__(self, file: Path, log_format: str = "text") -> None:
-        self.worker = WorkerProcess(WorkerOptions(file, 0.4, 150 << 20, LogConfig(format=log_format), node=2))
+    def __init__(self, file: Path, log_format: str = "text", time_limit_s: float = 0.4) -> None:
+        self.worker = WorkerProcess(WorkerOptions(file, time_limit_s, 150 << 20, LogConfig(format=log_format), node=2))
         self._type_name = file.stem
         self._received: asyncio.Queue[FromWorker] = asyncio.Queue()
 
@@ -154,9 +158,9 @@ def test_runaway_call_is_stopped_and_fails(
         assert leak_problem.name == "MemoryError"
         await harness.wait_for_catalogue()  # the process restarts, or the leak would leave no memory for other calls
 
-        stderr_problem = (await harness.call(6, "confuse")).problem
-        assert stderr_problem is not None
-        assert stderr_problem.message.startswith("the worker process exited during the call")
+        logging_problem = (await harness.call(6, "confuse")).problem
+        assert logging_problem is not None
+        assert logging_problem.message.startswith("the worker process exited during the call")
         await harness.wait_for_catalogue()
 
     run_scenario(scenario)
@@ -241,6 +245,28 @@ def test_request_is_blamed_only_after_a_second_unexplained_kill(tmp_path: Path) 
     assert blamed_work_ids(RunTransaction(8, "pay", b"", "fourth"), error_name="TooLong") == [8], (
         "the time limit was exceeded by an asyncio task that the transaction started"
     )
+
+
+def test_stalled_log_reader_does_not_block_the_worker(tmp_path: Path) -> None:
+    (file := tmp_path / "wild.py").write_text(CODE)
+
+    async def main() -> None:
+        harness = WorkerHarness(file, time_limit_s=10)
+        unread_fd, log_fd, stderr_fd = *os.pipe(), os.dup(2)
+        os.dup2(log_fd, 2)
+        try:
+            await harness.start()
+        finally:
+            os.dup2(stderr_fd, 2)
+        try:
+            for work_id in range(1, 4):
+                assert (await harness.call(work_id, "complain")).problem is None, "only the call fails, not its batch"
+        finally:
+            await harness.worker.stop()
+            for fd in (unread_fd, log_fd, stderr_fd):
+                os.close(fd)
+
+    asyncio.run(main())
 
 
 def test_worker_exits_without_waiting_for_user_threads(tmp_path: Path) -> None:

@@ -28,10 +28,10 @@ class LogConfig:
     """Either `text`, or `json` for one JSON object per line."""
 
 
-def configure_logging(config: LogConfig, node_id: int, handler: logging.Handler | None = None) -> None:
-    """Configure the root logger of this process, labeling every line with `node_id`. The default `handler` blocks."""
+def configure_logging(config: LogConfig, node_id: int) -> None:
+    """Configure the root logger of this process, labeling every line with `node_id`."""
     text_format = f"%(asctime)s.%(msecs)03d %(levelname)-7s node-{node_id} %(name)s: %(message)s"
-    handler = handler or logging.StreamHandler()
+    handler = NonBlockingHandler()
     handler.setFormatter(
         _JsonFormatter(node_id) if config.format == "json" else logging.Formatter(text_format, "%Y-%m-%d %H:%M:%S")
     )
@@ -42,7 +42,7 @@ class NonBlockingHandler(logging.Handler):
     """Writes to standard error on a thread, and drops lines if too many are waiting.
 
     A write blocks while the reader of a pipe is stalled or the disk of a log file hangs. On the event loop, it would
-    stop the node, and all nodes at once if they share a log collector.
+    stop the node or its worker, and all nodes at once if they share a log collector.
     """
 
     def __init__(self) -> None:

@@ -77,6 +77,7 @@ def main() -> None:
 
 def _exit_now(code: int) -> NoReturn:
     """Exit without waiting for threads that user code has started."""
+    logging.shutdown()
     sys.stderr.flush()
     os._exit(code)
 

@@ -41,10 +41,10 @@ def test_log_output_follows_the_configured_level_and_format(format_: str) -> Non
 
 FLOODING_SCRIPT = """
 import logging, sys
-from quorate.common.runtime.log_config import LogConfig, NonBlockingHandler, configure_logging
+from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.common.runtime import log_config
 log_config.FLUSH_WAIT_S = %d
-configure_logging(LogConfig(format="json"), 2, NonBlockingHandler())
+configure_logging(LogConfig(format="json"), 2)
 for number in range(300):
     logging.info("%%d %%s", number, "x" * 10_000)
 print("not blocked", flush=True)
