@@ -5,6 +5,7 @@ Every test gets a new server, of the kind that the environment variable CONSUL_S
 
 from __future__ import annotations
 
+import importlib
 import os
 import uuid
 from collections.abc import Iterator
@@ -14,7 +15,6 @@ from typing import NamedTuple
 
 import pytest
 
-from consul import Check
 from tests.support.consul.servers import SERVERS, Agent
 
 SHORT_SLEEP_S = 0.15
@@ -46,8 +46,10 @@ def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
     for name in ("time", "asyncio"):
         if module := getattr(request.module, name, None):
             monkeypatch.setattr(request.module, name, _with_longer_sleeps(module))
-    ttl_check = Check.ttl
-    monkeypatch.setattr(Check, "ttl", lambda ttl: ttl_check("1s" if ttl == "100ms" else ttl))
+    # A plain import would make the type checker read `bench/consul.py`, which has the same module name.
+    check = importlib.import_module("consul").Check
+    ttl_check = check.ttl
+    monkeypatch.setattr(check, "ttl", lambda ttl: ttl_check("1s" if ttl == "100ms" else ttl))
 
 
 @pytest.fixture
