@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import queue
 import threading
 from collections.abc import Iterator
@@ -67,8 +68,9 @@ class KeepAliveStream:
 
 
 def wait_some_ticks(frontends: ClusterHarness) -> None:
-    start_ms = frontends.run_on_loop(lambda: frontends.cluster.nodes[1].group.now_ms())
-    frontends.wait_for(lambda cluster: cluster.nodes[1].group.now_ms() > start_ms + 200, "a few ticks have passed")
+    """Sleep several times on the event loop, because a stalled loop can let any time pass without a tick."""
+    for _ in range(4):
+        frontends.run(asyncio.sleep(0.05))
 
 
 @contextmanager
