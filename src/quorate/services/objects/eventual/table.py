@@ -18,10 +18,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of
+from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of, interval
 from quorate.crdt.entries import Entries, Tally, join
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries, encode_entries
-from quorate.objects.protocol.slot_contexts import SEALED, SlotContexts
+from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import ROW_OVERHEAD_BYTES
@@ -42,6 +42,7 @@ from quorate.services.objects.eventual.views import ViewHistories
 from quorate.services.objects.store.commands import object_slot
 
 SNAPSHOT_SLICE_BYTES: Final = 256 << 10
+BACKUP_ID_SUFFIX: Final = "x"
 
 AdditionObserver: TypeAlias = Callable[[bytes, int, list[Dot]], None]
 """Receives the key and slot of an object, and the dots of the entries that a merge has added to it."""
@@ -253,6 +254,24 @@ class ObjectTable:
             self.early_removals.pop(key, None)
             if self.get(key) == NO_ENTRIES:
                 self._store(key, position, NO_ENTRIES, None)
+
+    def discard_extra_context_for_backup(self, key: bytes, start: int, end: int) -> None:
+        """Free an object's extra context in a backup, whose range can never catch up with the old cluster's writers.
+
+        The range context must not claim those writers' dots, because some of them name writes that the backup lacks.
+        Each entry that it does not cover therefore moves to the same dot of a new replica ID, which is sealed
+        in the slots from `start` to `end`.
+        """
+        del self.extra_contexts[key]
+        self.early_removals.pop(key, None)
+        position, state, known = position_of(key), self.get(key), self.contexts.at(object_slot(key))
+        entries: Entries = {}
+        for dot, entry in decode_entries(state).items():
+            if dot not in known:
+                dot = dot[0] + BACKUP_ID_SUFFIX, dot[1]
+                self.contexts.add(SlotContext(start, end, interval(dot[0], 0, SEALED)))
+            entries[dot] = entry
+        self._store(key, position, state, encode_entries(entries) if entries else None)
 
     # --- services.sharded.LocalState ---------------------------------------------------------
 

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+from functools import partial
+
 import pytest
 
+from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.services.objects.eventual.repair.anti_entropy import AntiEntropy
-from quorate.services.objects.eventual.requests import Replicas
+from quorate.services.objects.eventual.requests import EventualOptions, Replicas
+from quorate.services.objects.execution.result import await_result
 from tests.support.eventual_cluster import EventualCluster, fail_pull
+
+ANN = ObjectName("cart", "ann")
 
 
 def wipe(cluster: EventualCluster, node: int) -> None:
@@ -47,3 +55,27 @@ def test_reset_that_enlarges_the_state_is_accepted_beyond_the_quota() -> None:
     used_bytes = cluster.table(0).used_bytes
     cluster.write(0, "lunch", "drop", type_name="poll", number=7)
     assert cluster.table(0).used_bytes > used_bytes
+
+
+def test_objects_that_are_written_during_a_backup_free_their_space_after_a_restore() -> None:
+    cluster = EventualCluster()
+
+    async def export_while_writing() -> list[bytes]:
+        async def write() -> None:
+            for number in itertools.count():
+                for call in (Call("add", b'{"item": "%d"}' % number), Call("view", b"{}")):
+                    await await_result(partial(frontend.eventual.submit_call, ANN, call, EventualOptions()))
+
+        frontend, writing = cluster.frontend(2), asyncio.create_task(write())
+        records = [record async for record in frontend.export_local_state((), set())]
+        writing.cancel()
+        return records
+
+    records, restored = cluster.run(2, export_while_writing()), EventualCluster(1)
+    for record in records:
+        restored.table(0).replay(record)
+
+    items = restored.read(0, "ann")["items"]
+    assert items and sorted(map(int, items)) == [*range(len(items))]
+    restored.write(0, "ann", "DELETE")
+    restored.wait_until(lambda: not restored.table(0).used_bytes, 10)

@@ -237,7 +237,7 @@ class AntiEntropy:
         if current.end < end or (current.is_local, current.peers) != (slots.is_local, slots.peers):
             raise ConnectionError(f"the replicas of shard {slots.shard} changed while they were being copied")
         for count, key in enumerate([*table.extra_contexts], 1):
-            table.discard_extra_context(key)
+            table.discard_extra_context_for_backup(key, start, end)
             if count % 500 == 0:
                 await self._scheduler.turn(Priority.BACKGROUND)
         return table
