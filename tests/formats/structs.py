@@ -67,7 +67,7 @@ from tests.formats.consul_catalog_structs import CATALOG_SAMPLES
 from tests.formats.consul_kv_structs import KV_SAMPLES
 from tests.formats.consul_session_structs import SESSION_SAMPLES
 
-_TYPE = layout.Type(name="s1", args=(layout.Type("s2"),), constraints="s3")
+_TYPE = layout.Type(name="s1", args=(layout.Type("s2"),), constraints=("s3",))
 _FIELD = layout.Field(key="s4", type=_TYPE, presence=layout.Presence.CONSTANT_DEFAULT, default=b"b5")
 _RECORD = layout.Record({"s6": _FIELD}, members={"s7": "s8"}, tag=("s9", 10), subclasses=("s11",), tracks_unset=True)
 _LAYOUT = layout.Layout(name="s12", records={"s13": _RECORD})

@@ -72,6 +72,69 @@ def test_changes_that_affect_tasks(old: str, new: str, message: str) -> None:
     assert message in found and bool(found) == bool(message)
 
 
+def with_parameter(declaration: str) -> str:
+    """Return code whose method takes `A`, which the declaration defines."""
+    return f"""
+from typing import Annotated
+from pydantic import BaseModel, Field
+class Cat(BaseModel):
+    name: str
+class Dog(Cat):
+    is_good: bool = True
+class Fish(Cat):
+    fins: int
+{declaration}
+class Order(quorate.Object):
+    def take(self, a: A) -> None: ...
+"""
+
+
+MODEL = "class A(BaseModel):\n    n: "
+DATACLASS = "@pydantic.dataclasses.dataclass\nclass A:\n    n: "
+
+
+@pytest.mark.parametrize(
+    ("wide", "narrow"),
+    [
+        ("A = int", "A = Annotated[int, Field(gt=0)]"),
+        ("A = list[int | None]", "A = list[pydantic.PositiveInt | None]"),
+        ("A = str", "A = pydantic.constr(max_length=3)"),
+        ("A = str", "A = Literal['a']"),
+        ("A = datetime.datetime", "A = pydantic.AwareDatetime"),
+        ("A = datetime.datetime", "A = Annotated[datetime.datetime, msgspec.Meta(tz=True)]"),
+        ("A = Annotated[int, msgspec.Meta(le=9)]", "A = Annotated[int, msgspec.Meta(le=5)]"),
+        (MODEL + "int", MODEL + "int = Field(gt=0)"),
+        (MODEL + "int | None = Field(ge=0)", MODEL + "pydantic.PositiveInt | None"),
+        (MODEL + "str = Field(max_length=10)", MODEL + "str = Field(max_length=9)"),
+        (MODEL + "str", MODEL + "str = Field(pattern='^a')"),
+        (MODEL + "str", MODEL.replace("BaseModel", "BaseModel, str_max_length=3") + "str"),
+        (MODEL.replace("BaseModel", "BaseModel, extra='allow'") + "int", MODEL + "int"),
+        (DATACLASS + "int", DATACLASS + "int = Field(gt=0)"),
+        ("class A(pydantic.RootModel):\n    root: int", "class A(pydantic.RootModel):\n    root: int = Field(gt=0)"),
+        ("A = Cat | Dog", "A = Cat"),
+        ("A = Fish | Cat", "A = Cat"),
+    ],
+)
+def test_parameter_may_become_wider_but_not_narrower(wide: str, narrow: str) -> None:
+    assert "whose parameters have changed" in refusal(with_parameter(wide), with_parameter(narrow))
+    assert not refusal(with_parameter(narrow), with_parameter(wide))
+
+
+def test_new_member_of_a_union_must_not_take_the_arguments_of_an_old_one() -> None:
+    assert "from Cat to Dog | Cat" in refusal(with_parameter("A = Cat"), with_parameter("A = Dog | Cat"))
+
+
+def test_message_shows_a_constraint_but_its_code_does_not() -> None:
+    old, new = (with_parameter(f"A = Annotated[int, Field(gt={bound})]") for bound in (0, 1))
+    assert "a changed from int(gt=0) to int(gt=1)" in refusal(old, new)
+    assert "def take(self, a: int)" in refusal(old, new)
+
+
+def test_constraint_that_is_computed_at_import_keeps_the_digest() -> None:
+    source = with_parameter(MODEL + "datetime.datetime = Field(gt=datetime.datetime.now())")
+    assert load_source(source).schema.digest == load_source(source).schema.digest
+
+
 def test_only_the_changed_function_is_incompatible() -> None:
     old, new = (load_source(source).schema for source in (SOURCE, SOURCE.replace("amount", "cents")))
     assert [change.part for change in incompatible_changes([old], new)] == [SchemaPart(1, "order/_refund")]
@@ -158,6 +221,48 @@ def test_default_that_is_computed_at_import_is_not_a_constant(tmp_path: Path, mo
     assert "created: datetime is new, and its default" in incompatible_changes(schemas[:1], schemas[2])[0].message
 
 
+def with_field(declaration: str, version: int = 1) -> str:
+    """Return a class with a field of the type `A`, which the declaration defines."""
+    return f"{declaration}\nclass Box(quorate.Object, version={version}):\n    a: list[A] = []\n"
+
+
+POINT = "class A(NamedTuple):\n    {}: int\n    {}: int"
+PETS = "class Cat(pydantic.BaseModel):\n    name: str\nclass Dog(pydantic.BaseModel):\n    name: str\nA = "
+LINE = "@dataclass\nclass A:\n    count: int"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "needs_upgrade"),
+    [
+        ("A = int", "A = str", True),
+        ("A = int | None", "A = int", True),
+        (POINT.format("x", "y"), POINT.format("y", "x"), True),
+        ("A = enum.Enum('A', ['ON', 'OFF'])", "A = enum.Enum('A', ['OFF', 'ON'])", True),
+        (PETS + "Cat", PETS + "Dog | Cat", True),
+        (PETS + "Cat | Dog", (PETS + "Cat | Dog").replace("Dog", "Hound"), True),
+        (PETS + "Cat", PETS + "Cat | Dog", False),
+        (PETS + "Cat", PETS + "Dog", False),
+        ("A = int", "A = float | None", False),
+        (LINE, LINE.replace("@dataclass", "@dataclass(frozen=True)"), False),
+    ],
+)
+def test_new_version_without_an_upgrade_must_accept_the_old_values(old: str, new: str, needs_upgrade: bool) -> None:
+    assert "its version has not" in refusal(with_field(old), with_field(new))
+    found = refusal(with_field(old), with_field(new, version=2))
+    assert "it has no upgrade()" in found if needs_upgrade else not found
+
+
+def test_upgrade_that_changes_only_values_cannot_be_removed() -> None:
+    first, second = with_field("A = int"), with_field("A = int", version=2)
+    migrated = second + "    @classmethod\n    def upgrade(cls, state, version): state['a'].reverse()"
+    assert "Box.upgrade() was removed, but objects of version 1" in refusal(first, migrated, second)
+    assert not refusal(migrated, second)
+
+
+def test_default_of_an_added_field_must_have_its_type() -> None:
+    assert "its default has another type" in refusal(with_field(LINE), with_field(LINE + "\n    note: str = None"))
+
+
 def test_subclasses_of_stored_classes_are_checked() -> None:
     old = STATE.format(base="@dataclass\nclass Line:", added="\n@dataclass\nclass Gift(Line):\n    card: str = ''")
     assert "Gift.card: str was removed" in refusal(old, old.replace("card", "text"))
@@ -169,5 +274,6 @@ def test_field_added_to_an_eventual_value_can_be_rolled_back_but_keeps_its_defau
     old += "class Box(quorate.EventualObject):\n    x: crdt.Set[Line]"
     new = old.replace("= 0", "= 0\n    b: int = 1")
     assert not refusal(old, new, old)
+    assert "has no migrations" in refusal(old, old.replace("[Line]", "[Line | None]"))
     assert not refusal(old, old.replace("= 0", "= 2"))
     assert "Line.b has another default" in refusal(old, new, new.replace("= 1", "= 2"))

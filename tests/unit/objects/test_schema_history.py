@@ -143,6 +143,16 @@ def test_upgrade_must_set_a_field_whose_default_varies() -> None:
     assert releases.call(2) == "failed"
 
 
+@pytest.mark.parametrize("decorators", [("", "(frozen=True)"), ("(frozen=True)", "")])
+def test_shared_list_is_never_misread_after_a_class_is_frozen_or_unfrozen(decorators: tuple[str, str]) -> None:
+    fields = ("lines: list[Line] = []", *(f"{name}: list[int] = []" for name in "abcd"))
+    old, new = (box(*fields, before=f"@dataclass{options}\nclass Line:\n    count: int") for options in decorators)
+    releases = Releases(old, new, new.replace("version=1", "version=2"))
+    releases.call(1, "run", code="self.lines, self.a, self.b, self.c = [Line(1)], [1], [2], [3]; self.d = self.b")
+    assert releases.call(2) == "failed"
+    assert releases.call(3) == releases.call(1)
+
+
 def test_retired_part_is_not_written() -> None:
     releases = Releases(box(), box("note: str = ''"), retired=[SchemaPart(1, "box")])
     assert releases.call(1, "run", code="self.items = 1") == NEWER_SCHEMA
@@ -229,6 +239,13 @@ def test_task_with_an_added_member_or_a_wider_type_is_newer() -> None:
     assert (releases.schedule(2).schema, releases.schedule(3).schema) == (1, 3)
     releases.call(2, "run", code="self.items = 1")
     assert releases.schedule(2).schema == 2
+
+
+def test_task_keeps_an_omitted_argument_when_another_parameter_is_removed() -> None:
+    parameters = ["a: int", "a: int, b: int = 0, c: int = 0", "a: int, b: int = 7"]
+    releases = Releases(*(with_task(each, "1, 0") for each in parameters))
+    task = releases.schedule(2)
+    assert (task.schema, releases.run_task(3, task)) == (1, {"a": 1, "b": 0})
 
 
 def test_task_never_runs_with_the_default_of_a_renamed_field() -> None:

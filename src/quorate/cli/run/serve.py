@@ -22,7 +22,7 @@ from quorate.cli.common.cluster_dir import (
     remove_cluster,
 )
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
-from quorate.cli.common.ports import check_ports
+from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
     build_node_config,
@@ -172,36 +172,7 @@ def serve(
             # Check the ports first, so that the data of nodes that are still running is not deleted.
             check_ports(ports, nodes or DEFAULT_NODES)
             remove_cluster(data)
-
-        def run(schema: Schema) -> bool:
-            metadata = open_cluster(
-                data,
-                nodes,
-                None,
-                SERVICES,
-                default_nodes=DEFAULT_NODES,
-                validate=lambda metadata: check_ports(ports, metadata.nodes),
-            )
-            next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
-            try:
-                return asyncio.run(
-                    run_cluster(
-                        data,
-                        metadata,
-                        ports,
-                        next_steps,
-                        settings=settings,
-                        shards=shards,
-                        replicas=replicas,
-                        wait_for_reload=wait,
-                    )
-                )
-            except CodeRefusedError as error:
-                advice = "Or start over with --fresh, which deletes all stored objects."
-                raise CliError(
-                    f"{file} is incompatible with the objects stored in {data}:\n{error.reason}\n{advice}"
-                ) from None
-
+        run = partial(_run_local_cluster, file, data, nodes, shards, replicas, ports, settings, watcher)
         try:
             stopped_cleanly = run(schema)
         except ReloadRequested:
@@ -209,6 +180,37 @@ def serve(
             stopped_cleanly = _run_reloaded(lambda: run(load_schema(file)), watcher)
     if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
+
+
+def _run_local_cluster(
+    file: Path,
+    data: Path,
+    nodes: int | None,
+    shards: int | None,
+    replicas: int | None,
+    ports: BasePorts,
+    settings: Mapping[str, SettingValue],
+    watcher: CodeWatcher | None,
+    schema: Schema,
+) -> bool:
+    """Run the nodes with one version of the code, and return whether they stopped cleanly. Raises `ReloadRequested`."""
+    metadata = open_cluster(
+        data,
+        nodes,
+        None,
+        SERVICES,
+        default_nodes=DEFAULT_NODES,
+        validate=lambda metadata: check_ports(ports, metadata.nodes),
+    )
+    next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
+    cluster = run_cluster(
+        data, metadata, ports, next_steps, settings=settings, shards=shards, replicas=replicas, wait_for_reload=wait
+    )
+    try:
+        return asyncio.run(cluster)
+    except CodeRefusedError as error:
+        advice = "Or start over with --fresh, which deletes all stored objects."
+        raise CliError(f"{file} is incompatible with the objects stored in {data}:\n{error.reason}\n{advice}") from None
 
 
 def _local_cluster_settings(

@@ -23,11 +23,12 @@ from quorate.client.zookeeper.errors import (
     NodeExists,
     NoNode,
     Unimplemented,
+    ZooKeeperError,
     translate_errors,
 )
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
-from quorate.errors import Refused
+from quorate.errors import OutcomeUnknown, Refused
 from quorate.net.wire.zookeeper.protocol import Stat
 
 SCHEME: Final = "zookeeper://"
@@ -217,16 +218,23 @@ class ZooKeeperKVClient:
             return True
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete a znode and its descendants, and return how many were deleted. This is not atomic."""
+        """Delete a znode and its descendants, and return how many were deleted.
+
+        This is not atomic. If some znodes are deleted and others cannot be, it raises `OutcomeUnknown`.
+        """
         paths = [self._path(entry.key) async for entry in self.scan(prefix, keys_only=True)]
         with translate_errors(self._path(prefix)):
             # Requests are executed in the order in which they are sent, so children are deleted first.
             results = await asyncio.gather(*map(self._client.delete, reversed(paths)), return_exceptions=True)
+            deleted_count = sum(error is None for error in results)
             # A lost response takes precedence, because a rejection would claim that nothing was deleted.
             for error in sorted(results, key=lambda result: not isinstance(result, ConnectionLoss)):
                 if isinstance(error, BaseException) and not isinstance(error, NoNode):
+                    if deleted_count and isinstance(error, ZooKeeperError):
+                        summary = f"only {deleted_count} of {len(paths)} znodes are known to be deleted"
+                        raise OutcomeUnknown(f"{self._path(prefix)}: {summary} ({error!r})") from error
                     raise error
-        return sum(error is None for error in results)
+        return deleted_count
 
     async def scan(self, prefix: str = "", *, keys_only: bool = False) -> AsyncIterator[Znode]:
         """Yield a znode and its descendants, parents first. The result is not a consistent snapshot."""

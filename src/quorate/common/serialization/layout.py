@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -21,6 +22,9 @@ LITERAL: Final = "Literal"
 ROOT: Final = ""
 """The name of a layout's outermost record."""
 
+_LOWER_BOUNDS: Final = ("gt", "ge", "min_length", "str_min_length")
+_UPPER_BOUNDS: Final = ("lt", "le", "max_length", "str_max_length", "max_digits", "decimal_places")
+
 
 class Type(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """An annotation without its modules, its documentation and the differences between Python versions."""
@@ -28,18 +32,22 @@ class Type(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     name: str
     """The name of a class or of one of the layout's records, `UNION`, `LITERAL`, or the `repr` of a literal value."""
     args: tuple[Type, ...] = ()
-    constraints: str = ""
+    constraints: tuple[str, ...] = ()
+    """The restrictions on the values, such as `gt=0`. Those of a union are on its members."""
 
     @property
     def members(self) -> tuple[Type, ...]:
         return self.args if self.name == UNION else (self,)
+
+    def without_constraints(self) -> Type:
+        return Type(self.name, tuple(arg.without_constraints() for arg in self.args))
 
     def __str__(self) -> str:
         if self.name == UNION:
             text = " | ".join(map(str, self.args))
         else:
             text = f"{self.name}[{', '.join(map(str, self.args))}]" if self.args else self.name
-        return f"{text}({self.constraints})" if self.constraints else text
+        return f"{text}({', '.join(self.constraints)})" if self.constraints else text
 
 
 class Presence(enum.Enum):
@@ -71,6 +79,12 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     subclasses: tuple[str, ...] = ()
     tracks_unset: bool = False
     """Whether an instance can tell an omitted field from one that was set to its default, as a pydantic model can."""
+    constraints: tuple[str, ...] = ()
+    """The restrictions that a pydantic model's configuration puts on all its fields in JSON."""
+    allows_extra: bool = False
+    """Whether a pydantic model keeps the undeclared fields in its JSON."""
+    has_value_semantics: bool = False
+    """Whether MessagePack leaves the instances out when it numbers the objects that fields can share."""
 
     @property
     def is_array(self) -> bool:
@@ -91,6 +105,10 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
             return replace(record, fields=fields)
 
         return replace(self, records={name: strip(record) for name, record in self.records.items()})
+
+    def of_field(self, record: str, name: str) -> Layout:
+        """Return the layout of a value that has only this field."""
+        return replace(self, records={**self.records, ROOT: Record({name: self.records[record].fields[name]})})
 
     def walk(self, value: Any, class_of: Callable[[Any], str] = lambda value: "") -> Iterator[tuple[str, Any]]:
         """Yield the name and the value of each record and enum in parsed data. The caller may add and remove fields.
@@ -168,6 +186,9 @@ class Change(enum.Enum):
 
     REMOVED = enum.auto()
     RETYPED = enum.auto()
+    WIDENED = enum.auto()
+    """The new type accepts every old value, but MessagePack may encode the values differently."""
+    CHANGED_SHARING = enum.auto()
     ADDED_WITHOUT_DEFAULT = enum.auto()
     ADDED_WITH_VARYING_DEFAULT = enum.auto()
     LOST_DEFAULT = enum.auto()
@@ -211,6 +232,14 @@ class Comparison:
 
         if old.tag != new.tag:
             add(Change.RETYPED, "<tag>", f" changed from {old.tag} to {new.tag}")
+        if not self._are_constraints_met(old.constraints, new.constraints):
+            add(Change.RETYPED, "<config>", f" now has {', '.join(new.constraints)}")
+        self.is_widened |= new.allows_extra > old.allows_extra
+        if old.allows_extra > new.allows_extra:
+            add(Change.REMOVED, "<config>", ': extra="allow" was removed')
+        if old.has_value_semantics != new.has_value_semantics:
+            when = "now" if new.has_value_semantics else "no longer"
+            add(Change.CHANGED_SHARING, "<config>", f": the class is {when} a frozen dataclass or Struct")
         for name, value in old.members.items():
             if name not in new.members:
                 add(Change.REMOVED, name, f": {value} was removed")
@@ -224,54 +253,106 @@ class Comparison:
             if after is None:
                 add(Change.REMOVED, name, f": {_describe(name, before)} was removed")
                 continue
-            is_readable = self._is_readable(before.type, after.type)
-            if before.key != after.key or not (is_readable if self._is_json else before.type == after.type):
-                add(Change.RETYPED, name, f" changed from {_describe(name, before)} to {_describe(name, after)}")
+            is_readable = self._is_readable(before.type, after.type) and before.key == after.key
+            if not is_readable or (not self._is_json and before.type != after.type):
+                text = f" changed from {_describe(name, before)} to {_describe(name, after)}"
+                add(Change.WIDENED if is_readable else Change.RETYPED, name, text)
             elif before.presence is Presence.CONSTANT_DEFAULT and after.presence is not before.presence:
                 add(Change.LOST_DEFAULT, name, " has lost its default, which older values may need")
             elif before.default is not None and after.default != before.default:
                 add(Change.CHANGED_DEFAULT, name, " has another default, which would change older values")
         for name, after in new.fields.items():
-            if name not in old.fields and after.presence is Presence.REQUIRED:
+            if name in old.fields:
+                continue
+            if after.presence is Presence.REQUIRED:
                 add(Change.ADDED_WITHOUT_DEFAULT, name, f": {_describe(name, after)} is new and has no default")
-            elif name not in old.fields and after.presence is Presence.VARYING_DEFAULT:
+            elif after.presence is Presence.VARYING_DEFAULT:
                 advice = "give it a constant default such as None, and set the value where it is created"
                 text = f": {after.type} is new, and its default could differ each time that it is loaded; {advice}"
                 add(Change.ADDED_WITH_VARYING_DEFAULT, name, text)
+            elif after.default is None and not self._is_json:
+                add(Change.ADDED_WITHOUT_DEFAULT, name, f": {after.type} is new, and its default has another type")
 
     def _is_readable(self, old: Type, new: Type) -> bool:
-        """Return whether every JSON value of `old` means the same as `new`, and pair the records in the two types."""
-        if old.constraints != new.constraints:
-            self.is_widened = True
-            if new.constraints:
-                return False
+        """Return whether every plain value of `old` means the same as `new`, and pair the records in the two types."""
         if UNION in (old.name, new.name):
             return self._are_members_readable(old.members, new.members)
+        if not self._are_constraints_met(old.constraints, new.constraints):
+            return False
         if old.name in self._old.records and new.name in self._new.records:
             if (old.name, new.name) not in self.pairs:
                 self.pairs.append((old.name, new.name))
             return True
-        if old.name == LITERAL == new.name or (old.name, new.name) == ("int", "float"):
+        if old.name == LITERAL == new.name or new.name == _wider_name(old):
             self.is_widened |= old != new
-            return {*old.args} <= {*new.args}
+            return new.name != LITERAL or {*old.args} <= {*new.args}
         if old.name != new.name or len(old.args) != len(new.args):
             return False
         return all([*map(self._is_readable, old.args, new.args)])
+
+    def _are_constraints_met(self, old: Sequence[str], new: Sequence[str]) -> bool:
+        """Return whether every value that meets the old constraints meets the new ones."""
+        self.is_widened |= old != new
+        return all(any(_implies(before, after) for before in old) for after in new)
 
     def _are_members_readable(self, old: tuple[Type, ...], new: tuple[Type, ...]) -> bool:
         self.is_widened |= len(old) != len(new)
         new_by_name = {member.name: member for member in new}
         old_names = {member.name for member in old}
         renamed = (member for member in new if member.name in self._new.records and member.name not in old_names)
-        results = []
+        results: list[bool] = []
+        matches: list[Type | None] = []
         for member in old:
             match = member if member in new else new_by_name.get(member.name)
-            if match is None and member.name in self._old.records:
-                match = next(renamed, None)
-            elif match is None and member.name == "int":
-                match = new_by_name.get("float")
-            results.append(match is not None and self._is_readable(member, match))
+            if match is None:
+                match = (
+                    next(renamed, None) if member.name in self._old.records else new_by_name.get(_wider_name(member))
+                )
+            if match is None or not self._is_readable(member, match):
+                results.append(False)
+            else:
+                # A migration selects a later member by its stored class name, which a renamed class does not have.
+                is_known = self._is_json or match.name == member.name
+                rivals = [other for other in new[: new.index(match)] if not is_known or other not in matches]
+                results.append(not any(self._may_capture(rival, member) for rival in rivals))
+            matches.append(match)
         return all(results)
+
+    def _may_capture(self, rival: Type, member: Type) -> bool:
+        """Return whether a class that comes first in the new union could take the values of an old member."""
+        old, new = self._old.records.get(member.name), self._new.records.get(rival.name)
+        if old is None or new is None or old.members or new.members or old.tag != new.tag:
+            return False
+        types = {field.key: field.type for field in old.fields.values()}
+
+        def accepts(field: Field) -> bool:
+            if field.key not in types:
+                return field.presence is not Presence.REQUIRED
+            stored = types[field.key]
+            return not stored.name == LITERAL == field.type.name or not {*stored.args}.isdisjoint(field.type.args)
+
+        return not self._is_json or all(map(accepts, new.fields.values()))
+
+
+def _wider_name(type_: Type) -> str:
+    """Return the name of another built-in type that accepts all the values of this one, or an empty string."""
+    if type_.name == LITERAL and all(value.name.startswith(("'", '"')) for value in type_.args):
+        return "str"
+    return "float" if type_.name == "int" else ""
+
+
+def _implies(old: str, new: str) -> bool:
+    """Return whether one constraint, such as `gt=1`, guarantees another, such as `ge=0`."""
+    if old == new:
+        return True
+    (old_name, _, old_value), (new_name, _, new_value) = old.partition("="), new.partition("=")
+    if old_name != new_name and (old_name, new_name) not in (("gt", "ge"), ("lt", "le")):
+        return False
+    with suppress(ValueError):  # not a number
+        if new_name in _LOWER_BOUNDS:
+            return float(new_value) <= float(old_value)
+        return new_name in _UPPER_BOUNDS and float(new_value) >= float(old_value)
+    return False
 
 
 def _describe(name: str, field: Field) -> str:

@@ -14,6 +14,7 @@ from types import CodeType, FunctionType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, Union, get_args, get_origin
 
 import msgspec
+from msgspec.structs import replace
 
 from quorate.common.serialization.layout import (
     LITERAL,
@@ -26,9 +27,16 @@ from quorate.common.serialization.layout import (
     Type,
     canonical_json,
 )
-from quorate.common.serialization.models import input_path, is_model, stored_type
+from quorate.common.serialization.models import (
+    annotate,
+    derives_from,
+    input_path,
+    is_from_pydantic,
+    is_model,
+    stored_type,
+)
 from quorate.common.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, field_hints
-from quorate.common.serialization.struct_codecs import fields_of
+from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
 
 _VARYING_CALLS: Final = frozenset(
     {
@@ -40,6 +48,13 @@ _VARYING_CALLS: Final = frozenset(
 """The functions of the standard library that make a default depend on when or where it is computed."""
 
 _SCALAR_NAMES: Final = ("bool", "bytes", "float", "int", "str")
+
+_JSON_CONSTRAINT_NAMES: Final = (
+    *CONSTRAINT_NAMES,
+    *("tz", "strict", "max_digits", "decimal_places", "uuid_version", "to_lower", "to_upper", "strip_whitespace"),
+    *("str_min_length", "str_max_length", "str_to_lower", "str_to_upper", "str_strip_whitespace"),
+)
+"""The options of msgspec and pydantic that reject or change an argument when it is decoded."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -120,18 +135,22 @@ class LayoutBuilder:
         return described
 
     def _describe(self, hint: Any) -> Type:
-        hint = stored_type(hint)
+        return self._describe_as_declared(stored_type(hint))
+
+    def _describe_metadata(self, item: Any) -> list[str]:
+        """Return the constraints in one item of `Annotated`."""
+        return _constraints(partial(getattr, item), CONSTRAINT_NAMES) if isinstance(item, msgspec.Meta) else []
+
+    def _describe_config(self, cls: type, hint: Any, record: Record) -> Record:
+        """Complete a record with the options of its class that affect the encoding."""
+        codec = self._codecs.codec_for(hint)
+        return replace(record, has_value_semantics=isinstance(codec, RecordCodec) and codec.has_value_semantics)
+
+    def _describe_as_declared(self, hint: Any) -> Type:
         origin, args = get_origin(hint), get_args(hint)
         if origin is Annotated:
-            constraints = [
-                f"{name}={getattr(extra, name)!r}"
-                for extra in args[1:]
-                if isinstance(extra, msgspec.Meta)
-                for name in CONSTRAINT_NAMES
-                if getattr(extra, name) is not None
-            ]
-            inner = self._describe(args[0])
-            return msgspec.structs.replace(inner, constraints=", ".join(constraints) or inner.constraints)
+            constraints = [text for item in args[1:] for text in self._describe_metadata(item)]
+            return _constrain(self._describe(args[0]), constraints)
         if origin in (Required, NotRequired, Final):
             return self._describe(args[0])
         if isinstance(hint, typing.NewType):
@@ -162,9 +181,8 @@ class LayoutBuilder:
         else:
             config = getattr(cls, "__struct_config__", None)
             tag = None if config is None or config.tag is None else (config.tag_field, config.tag)
-            self._records[name] = Record(
-                self._describe_fields(name, fields), {}, tag, self._describe_subclasses(cls), is_model(cls)
-            )
+            record = Record(self._describe_fields(name, fields), {}, tag, self._describe_subclasses(cls), is_model(cls))
+            self._records[name] = self._describe_config(cls, hint, record)
         self._records[name] = self._records.pop(name)  # follows the records that it uses
         return name
 
@@ -224,11 +242,24 @@ class JsonLayoutBuilder(LayoutBuilder):
     def _describe(self, hint: Any) -> Type:
         is_root_model = is_model(hint) and hint.__pydantic_root_model__
         if hint in self._unwrapping or not (is_root_model or type(hint).__name__ == "TypeAliasType"):
-            return super()._describe(hint)
+            if isinstance(hint, type) and (plain := stored_type(hint)) is not hint:  # such as `EmailStr`
+                return _constrain(self._describe(plain), [hint.__name__])
+            return self._describe_as_declared(hint)
         self._unwrapping.append(hint)  # the inner type may be recursive
-        described = self._describe(hint.model_fields["root"].annotation if is_root_model else hint.__value__)
+        described = self._describe(hint.model_fields["root"].rebuild_annotation() if is_root_model else hint.__value__)
         self._unwrapping.pop()
         return described
+
+    def _describe_metadata(self, item: Any) -> list[str]:
+        if derives_from(type(item), "FieldInfo"):
+            return [text for inner in item.metadata for text in self._describe_metadata(inner)]
+        is_known = isinstance(item, msgspec.Meta) or is_from_pydantic(type(item))
+        return _constraints(lambda name: getattr(item, name, None), _JSON_CONSTRAINT_NAMES) if is_known else []
+
+    def _describe_config(self, cls: type, hint: Any, record: Record) -> Record:
+        config = getattr(cls, "model_config" if is_model(cls) else "__pydantic_config__", {})
+        constraints = tuple(_constraints(config.get, _JSON_CONSTRAINT_NAMES))
+        return replace(record, constraints=constraints, allows_extra=config.get("extra") == "allow")
 
     def _describe_subclasses(self, cls: type) -> tuple[str, ...]:
         return ()  # JSON is always decoded as the declared class
@@ -246,9 +277,37 @@ class JsonLayoutBuilder(LayoutBuilder):
                 for name, inner in field_hints(hint).items()
             ]
         fields = super()._declared_fields(cls, hint)
-        if fields is None or not is_model(cls):
-            return fields
-        return [dataclasses.replace(field, key=".".join(map(str, input_path(cls, field.name)))) for field in fields]
+        return None if fields is None else [_as_input_field(cls, field) for field in fields]
+
+
+def _as_input_field(cls: Any, field: DeclaredField) -> DeclaredField:
+    """Give a field the alias and the constraints that pydantic's `Field()` declares."""
+    if is_model(cls):
+        key = ".".join(map(str, input_path(cls, field.name)))
+        return dataclasses.replace(field, key=key, hint=cls.model_fields[field.name].rebuild_annotation())
+    default = cls.__dataclass_fields__[field.name].default if dataclasses.is_dataclass(cls) else None
+    is_field_info = derives_from(type(default), "FieldInfo")
+    return dataclasses.replace(field, hint=annotate(field.hint, [default])) if is_field_info else field
+
+
+def _constraints(get_option: Callable[[str], Any], names: Iterable[str]) -> list[str]:
+    """Describe the options that are set, as in `gt=0`."""
+    constraints = []
+    for name in names:
+        value = get_option(name)
+        if hasattr(value, "isoformat"):
+            constraints.append(f"{name}=...")  # a date may be computed at import, and so differ between nodes
+        elif value is not None and (value is not False or name == "tz") and not callable(value):
+            constraints.append(f"{name}={value!r}" if isinstance(value, str) else f"{name}={value}")
+    return constraints
+
+
+def _constrain(type_: Type, constraints: list[str]) -> Type:
+    if type_.name == UNION:
+        return Type(UNION, tuple(_constrain(member, constraints) for member in type_.args))
+    return (
+        type_ if type_.name == "None" else replace(type_, constraints=tuple(sorted({*type_.constraints, *constraints})))
+    )
 
 
 def _is_required(name: str, hint: Any, required_keys: frozenset[str]) -> bool:

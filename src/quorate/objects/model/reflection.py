@@ -75,7 +75,7 @@ class StateFormats:
         return [(NO_SCHEMA, self._codec)]
 
     def reader(self, number: int) -> AttributesCodec:
-        """Return the codec for the states of a schema. Raises `NewerSchema`."""
+        """Return the codec for the states of a schema. Raises `NewerSchema` or `SchemaMismatchError`."""
         return self._codec
 
     def add_omitted_fields(self, number: int, state: PlainState) -> None:

@@ -193,14 +193,12 @@ def incompatible_changes(registered: Sequence[Schema], new: Schema) -> list[Inco
     """
     found = []
     for number, old in reversed([*enumerate(registered, 1)]):
-        is_rollback = any(earlier.digest == new.digest for earlier in registered[: number - 1])
         for name, before in old.classes.items():
-            after = new.classes.get(name)
             if before.is_eventual:
                 history = [schema.classes[name].layout for schema in registered if name in schema.classes]
-                message = _eventual_incompatibility(before, after, history)
+                message = _eventual_incompatibility(before, new.classes.get(name), history)
             else:
-                message = _state_incompatibility(before, after, is_rollback)
+                message = state_incompatibility(registered, number, name, new)
             if message:
                 found.append(Incompatibility(SchemaPart(number, name), message, not before.is_eventual))
         for name, layout in old.functions.items():
@@ -233,8 +231,9 @@ def _paragraph(problem: str, differences: Sequence[Difference], *advice: str) ->
     )
 
 
-def _state_incompatibility(old: StateSchema, new: StateSchema | None, is_rollback: bool) -> str:
-    """Return why the objects of a strongly consistent class could not be read, or an empty string."""
+def state_incompatibility(registered: Sequence[Schema], number: int, name: str, code: Schema) -> str:
+    """Return why `code` could not read a strongly consistent class of a registered schema, or an empty string."""
+    old, new = registered[number - 1].classes[name], code.classes.get(name)
     if new is None:
         advice = "Keep the class, or delete its objects before you remove it."
         return _paragraph(f"The class {old.name} was removed, but objects of it are stored.", (), advice)
@@ -246,11 +245,17 @@ def _state_incompatibility(old: StateSchema, new: StateSchema | None, is_rollbac
         return _paragraph(problem, (), rollback_advice)
     differences = state_differences(old, new)
     if new.version > old.version:
-        # A new version confirms that a changed type accepts the old values, as `float` does those of `int`.
-        differences = [] if new.has_upgrade else [item for item in differences if item.change is not Change.RETYPED]
+        if new.has_upgrade:
+            return ""
+        # An older version is converted through plain values, which needs no upgrade() if the new types accept them.
+        differences = [item for item in differences if item.change not in (Change.WIDENED, Change.CHANGED_SHARING)]
+        later = [schema.classes[name] for schema in registered[number:] if name in schema.classes]
+        if not differences and any(item.has_upgrade and old.version < item.version <= new.version for item in later):
+            problem = f"{new.name}.upgrade() was removed, but objects of version {old.version} are stored."
+            return _paragraph(problem, (), "Keep it until you have changed or deleted those objects.")
     if not differences:
         return ""
-    if is_rollback:
+    if any(earlier.digest == code.digest for earlier in registered[: number - 1]):
         return _paragraph(
             f"Newer code has written objects of {new.name} with other fields:", differences, rollback_advice
         )
@@ -285,7 +290,9 @@ def _eventual_incompatibility(old: StateSchema, new: StateSchema | None, history
 
     def is_harmless(item: Difference) -> bool:
         if item.record == ROOT:  # the class's own fields may come and go
-            return item.change is not Change.RETYPED
+            return item.change not in (Change.RETYPED, Change.WIDENED)
+        if item.change is Change.CHANGED_SHARING:  # the values in CRDTs share nothing
+            return True
         records = [layout.records[item.record] for layout in history if item.record in layout.records]
         was_added = item.field in old.layout.records[item.record].fields and item.field not in records[0].fields
         if item.change is Change.REMOVED:  # a rollback: the code keeps the fields that it does not know
@@ -327,7 +334,7 @@ def _old_definition(layout: Layout, with_classes: bool) -> Iterator[str]:
     renamed = {name: "Old" + re.sub(r"\W", "", name) for name in layout.records if with_classes and name != ROOT}
 
     def declare(name: str, field: Field) -> str:
-        type_ = re.sub(r"[\w.]+", lambda match: renamed.get(match[0], match[0]), str(field.type))
+        type_ = re.sub(r"[\w.]+", lambda match: renamed.get(match[0], match[0]), str(field.type.without_constraints()))
         default = json.loads(field.default or "[]")
         return f"{name}: {type_}" + ("" if isinstance(default, list | dict) else f" = {default!r}")
 
@@ -336,7 +343,8 @@ def _old_definition(layout: Layout, with_classes: bool) -> Iterator[str]:
         if record.members:
             yield f"class {new_name}(enum.Enum):"
         elif record.tracks_unset:
-            yield f"class {new_name}(pydantic.BaseModel):"
+            options = ', extra="allow"' if record.allows_extra else ""
+            yield f"class {new_name}(pydantic.BaseModel{options}):"
         else:
             yield from ("@dataclasses.dataclass(kw_only=True)", f"class {new_name}:")
         yield from (f"    {member} = {json.loads(value)!r}" for member, value in record.members.items())

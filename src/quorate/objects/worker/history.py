@@ -27,7 +27,13 @@ from quorate.common.serialization.schema import CodecBuilder
 from quorate.common.serialization.struct_codecs import AddedField, Additions
 from quorate.common.serialization.type_codecs import NotInLayout
 from quorate.objects.model.reflection import NewerSchema, ObjectType, SchemaMismatchError, StateFormats
-from quorate.objects.model.schema import Schema, StateSchema, argument_differences, describe_state, state_differences
+from quorate.objects.model.schema import (
+    Schema,
+    argument_differences,
+    describe_state,
+    state_differences,
+    state_incompatibility,
+)
 from quorate.objects.protocol.messages import TaskSpec
 from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, task_part
 
@@ -57,8 +63,7 @@ class SchemaHistory:
         if not self._is_enabled or name not in self._own.classes:
             return object_type.formats
         if name not in self._states:
-            states = {number: item.classes[name] for number, item in self._schemas.items() if name in item.classes}
-            self._states[name] = _StateHistory(object_type, self.number, states, self._writable(name, states))
+            self._states[name] = _StateHistory(object_type, self._schemas, self._writable(name, self._schemas))
         return self._states[name]
 
     def mark_task(self, spec: TaskSpec) -> TaskSpec:
@@ -95,14 +100,14 @@ class SchemaHistory:
 class _StateHistory(StateFormats):
     """The formats of one class's states in all the schemas up to the worker's own."""
 
-    def __init__(
-        self, object_type: ObjectType[Any], own_number: int, states: dict[int, StateSchema], writable: list[int]
-    ) -> None:
+    def __init__(self, object_type: ObjectType[Any], schemas: dict[int, Schema], writable: list[int]) -> None:
         super().__init__(object_type.formats.reader(NO_SCHEMA))
         self._object_type = object_type
-        self._own_number = own_number
-        self._states = states
-        self._writable = writable
+        self._own_number = len(schemas)
+        self._schemas = [*schemas.values()]
+        name = object_type.name
+        self._states = {number: item.classes[name] for number, item in schemas.items() if name in item.classes}
+        self._writable = [number for number in writable if number in self._states]
         self._additions: dict[int, Additions | None] = {}
         self._readers: dict[int, AttributesCodec] = {}
 
@@ -133,12 +138,22 @@ class _StateHistory(StateFormats):
                     f"{self._object_type.cls.__name__} was written with schema {number}, and this node has schema "
                     f"{self._own_number}"
                 )
+            if number in self._states:
+                self._check_readable(number)
             additions = self._find_additions(number)
             codec = super().reader(number)
             if additions is not None:
                 codec = AttributesCodec(self._object_type.hints, "", additions)
             self._readers[number] = codec
         return codec
+
+    def _check_readable(self, number: int) -> None:
+        """Raise `SchemaMismatchError` for the data of a retired part, which only a recovery can bring back."""
+        if problem := state_incompatibility(self._schemas, number, self._object_type.name, self._schemas[-1]):
+            summary = (
+                f"this {self._object_type.cls.__name__} was stored with schema {number}, which the code cannot read"
+            )
+            raise SchemaMismatchError(summary, problem)
 
     def add_omitted_fields(self, number: int, state: PlainState) -> None:
         if number not in self._states:
@@ -307,13 +322,14 @@ class _FunctionHistory:
         )
 
     def _recorded_default(self, number: int, record: str, name: str) -> bytes | None:
-        """Return a field's default in the first schema after `number` whose tasks this code can run."""
+        """Return a field's default in the first schema after `number` in which this code can read the field."""
+        own = self._own.of_field(record, name)
         for later, comparison in self._comparisons.items():
-            layout = self._layouts[later]
-            if later > number and not argument_differences(layout, comparison):
-                for old_name, new_name in comparison.pairs:
-                    if new_name == record and name in layout.records[old_name].fields:
-                        return layout.records[old_name].fields[name].default
+            for old_name, new_name in comparison.pairs if later > number else ():
+                if new_name == record and name in self._layouts[later].records[old_name].fields:
+                    layout = self._layouts[later].of_field(old_name, name)
+                    if not argument_differences(layout, Comparison(layout, own, is_json=True)):
+                        return layout.records[ROOT].fields[name].default
         return None
 
 

@@ -79,10 +79,12 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     members: dict[int, str] = {}
     """The digest of the schema that each member runs, or ran when it went down."""
     retired: tuple[SchemaPart, ...] = ()
-    """The parts that have no data and never will, so that new code need not read them."""
+    """The parts that cannot be written. New code need not read them, unless they are `unconfirmed`."""
     retirement: Retirement | None = None
     fence_version: int = 0
     """The version at which the parts of `fence` last changed."""
+    unconfirmed: tuple[SchemaPart, ...] = ()
+    """The retired parts whose data a recovery may have brought back. They must be retired again."""
 
     def number_of(self, digest: str) -> int:
         """Return the number under which a schema was last registered, or 0 if it never was."""
@@ -102,13 +104,19 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
         if isinstance(change, SetRetirement):
             return replace(changed, retirement=change.retirement, fence_version=changed.version)
         members = sorted({**self.members, change.node: change.digest}.items())
+        confirmed = () if self.retirement is None else self.retirement.parts
         return replace(
             changed,
             records=(*self.records, SchemaRecord(change.digest, change.json)) if change.json else self.records,
             members={node: digest for node, digest in members if digest},
-            retired=self.fence().parts,
+            retired=tuple(dict.fromkeys(self.fence().parts)),
             retirement=None,
+            unconfirmed=tuple(part for part in self.unconfirmed if part not in confirmed),
         )
+
+    def after_recovery(self) -> SchemaRegistry:
+        """Return the next version after shards have gone back to an earlier state, which makes all scans obsolete."""
+        return replace(self.with_change(self.group, SetRetirement(None)), unconfirmed=self.retired)
 
     def with_only_members(self, nodes: Collection[int]) -> SchemaRegistry:
         """Return a registry in which no other nodes run a schema."""

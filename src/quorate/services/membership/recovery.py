@@ -17,6 +17,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from quorate.services.common.schema_registry import SchemaRegistry
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.membership.commands import (
     NO_NODE,
@@ -38,6 +39,7 @@ class RecoveringCluster(Cluster, Protocol):
     version: int
     leaving: dict[int, Member]
     removed: dict[str, int]
+    schemas: SchemaRegistry
 
 
 def check_fence(cluster: RecoveringCluster, incarnations: Mapping[int, str]) -> ShardMap:
@@ -128,6 +130,7 @@ class RecoveryCommands:
         if source.node not in cluster.voters:
             nodes.append(min(cluster.voters, key=lambda node: node in current.replica_ids))
         cluster.group_registry.start_epoch(shard_map.groups[command.shard], epoch, source.incarnation, nodes)
+        cluster.schemas = cluster.schemas.after_recovery()
         self._set(recovery)
 
     def finish_recovery(self, command: FinishRecovery) -> None:

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import Configuration
 from quorate.services.api import SnapshotChunks
-from quorate.services.common.schema_registry import RunSchema, SchemaRegistry, SetRetirement
+from quorate.services.common.schema_registry import RunSchema, SchemaRegistry
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
@@ -563,7 +563,7 @@ class ClusterStore:
         self._reset_members(command.cluster_id, [survivor], groups, version)
         self.removed |= removed
         # The new cluster may be started with any code. Its shards have no fence, so they must log it again.
-        self.schemas = self.schemas.with_only_members(()).with_change(self.schemas.group, SetRetirement(None))
+        self.schemas = self.schemas.with_only_members(()).after_recovery()
         self._shards.on_recovered()
         self.group_registry.on_recovered(survivor.node)
 

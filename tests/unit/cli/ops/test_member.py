@@ -328,6 +328,24 @@ def test_remove_polls_other_nodes_after_contacted_node_exits(scripted: ScriptedC
     assert result.output.endswith("node 2 was removed; its process exits automatically\n")
 
 
+@pytest.mark.parametrize(
+    ("response", "exit_code", "message"),
+    [
+        (change_response("403 Forbidden", problem="not an operator"), 1, "its drain continues"),
+        (change_response("409 Conflict", problem="another change is pending"), 1, "its drain continues"),
+        (change_response("503 Service Unavailable"), 3, "the outcome is unknown"),
+    ],
+)
+def test_failure_during_a_drain_does_not_claim_that_nothing_was_changed(
+    scripted: ScriptedCluster, response: bytes, exit_code: int, message: str
+) -> None:
+    responses = iter([change_response(replicas_to_drain=2), response])
+    with fake_cluster(scripted.status, post=lambda node, path, body: next(responses)) as admins:
+        result = member("remove", "2", "--endpoint", admins[0])
+    assert result.exit_code == exit_code and message in result.output, result.output
+    assert "Nothing was changed" not in result.output
+
+
 def test_replace_waits_until_new_node_is_voter(scripted: ScriptedCluster) -> None:
     scripted.steps = [
         {"version": 2, "members": {3: NOT_JOINED}},

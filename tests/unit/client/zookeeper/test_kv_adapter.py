@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
-from quorate import Conflict, LockLost, NotAcquired, Server
+from quorate import Conflict, LockLost, NotAcquired, OutcomeUnknown, Refused, Server
 from quorate.client.shared.values import Change
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ConnectionLoss, NoAuth, NotEmpty
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient, parse_address
 from quorate.net.wire.zookeeper.protocol import Stat
 
@@ -128,6 +130,34 @@ def test_stale_replace_and_non_empty_delete_raise_conflict(quorate_server: Serve
             with pytest.raises(Conflict, match="has children"):
                 await client.delete("/a")
             assert await client.delete_prefix("/a") == 2
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("failures", "expected"),
+    [
+        ([NoAuth, NotEmpty], Refused),
+        ([NoAuth, ConnectionLoss], OutcomeUnknown),
+        ([None, NotEmpty], OutcomeUnknown),
+        ([None, NoAuth], OutcomeUnknown),
+    ],
+)
+def test_delete_prefix_is_refused_only_if_nothing_was_deleted(
+    quorate_server: Server, monkeypatch: pytest.MonkeyPatch, failures: list[Any], expected: type[Exception]
+) -> None:
+    script = iter(failures)
+
+    async def delete(client: ZooKeeperClient, path: str) -> None:
+        if (failure := next(script)) is not None:
+            raise failure(path)
+
+    async def scenario() -> None:
+        async with ZooKeeperKVClient(f"zookeeper://{quorate_server.zookeeper}", "me") as client:
+            await client.put("/partial/child", "1")
+            monkeypatch.setattr(ZooKeeperClient, "delete", delete)
+            with pytest.raises(expected):
+                await client.delete_prefix("/partial")
 
     asyncio.run(scenario())
 

@@ -16,8 +16,15 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import ConsistencyLevel
-from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
-from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES
+from quorate.services.objects.execution.result import (
+    ObjectReadOptions,
+    RequestResult,
+    recorded,
+    refused,
+    too_large,
+    wrong_shard,
+)
+from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES, LeaderForwarder
 from quorate.services.objects.routing.messages import ForwardRequest, PeerMessage, PeerMessenger
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
 from quorate.services.objects.tasks.task_scheduler import MAX_OUTBOUND_PER_HOST
@@ -206,6 +213,34 @@ def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: C
     problem = call.result().problem
     assert problem is not None and problem.code == "unknown"
     assert cluster.add(leader, APPLES, 0).value == b"1"
+
+
+@pytest.mark.parametrize(
+    ("responses", "code"),
+    [
+        (["error"], "too_large"),
+        (["refused", "error"], "too_large"),
+        (["lost", "recorded error"], "too_large"),
+        (["lost", "error"], "unknown"),
+        (["lost", "refused", "error"], "unknown"),
+        (["maybe executed", "error"], "unknown"),
+    ],
+)
+def test_forwarder_trusts_only_a_recorded_error_after_an_attempt_in_doubt(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, responses: list[str], code: str
+) -> None:
+    error = too_large("").problem
+    problems = {"error": error, "recorded error": recorded(error)}
+    problems |= {"refused": refused().problem, "maybe executed": wrong_shard(True).problem}
+    script, respond = iter(responses), LeaderForwarder._respond
+
+    def on_request(forwarder: LeaderForwarder, sender: int, request: ForwardRequest) -> None:
+        if (response := next(script)) != "lost":
+            respond(forwarder, sender, request, RequestResult(problem=problems[response]))
+
+    monkeypatch.setattr(LeaderForwarder, "on_request", on_request)
+    problem = cluster.add(cluster.follower, APPLES, 1).problem
+    assert problem is not None and (problem.code, next(script, None)) == (code, None)
 
 
 def test_requests_without_a_quorum_fail_as_not_executed(cluster: Cluster) -> None:

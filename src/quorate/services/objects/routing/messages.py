@@ -42,7 +42,7 @@ from quorate.services.sharded import RouterHost
 
 
 class ForwardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Asks the leader to execute an object's method call, or a transaction if the target's class name is empty.
+    """Requests that the leader execute an object's method call, or a transaction if the target's class name is empty.
 
     A call without a method and without arguments deletes the object.
     """
@@ -77,7 +77,7 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class FindLeader(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Asks a node for a `LeaderStatus` of the shard, now and whenever its replica's leadership changes."""
+    """Requests a node's `LeaderStatus` of the shard, now and whenever its replica's leadership changes."""
 
     shard: ShardId
 
@@ -91,7 +91,7 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
 
 
 class FindShard(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Asks any node for a `ShardLocation`, because the sender's slot map or replica sets may be stale."""
+    """Requests a `ShardLocation` from any node, because the sender's slot map or replica sets may be stale."""
 
     shard: ShardId
     map_version: int
@@ -111,7 +111,7 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
     session_id: int
     step: int
     work: CallBatch | RunTransaction | ObjectState | CancelWork | None
-    """None asks for the node's `Catalogue`."""
+    """None requests the node's `Catalogue`."""
 
 
 class HandOverResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -129,7 +129,7 @@ class HandOverResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, t
 
 
 class SubmitCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Asks a shard's leader to replicate an encoded store command. The response is a `CommandOutcome`."""
+    """Requests that a shard's leader replicate an encoded store command. The response is a `CommandOutcome`."""
 
     command: bytes
     rows: int = 0
@@ -148,7 +148,7 @@ class CommandOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class ReadCall(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=101):
-    """Asks any replica to run a read-only call. The response is a `ReadOutcome`."""
+    """Requests that any replica run a read-only call. The response is a `ReadOutcome`."""
 
     target: ObjectName
     call: Call
@@ -164,7 +164,7 @@ class ReadOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
 
 
 class ScanKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
-    """Asks any replica for the row keys of its objects in [start, end). The response is `ScannedKeys`."""
+    """Requests the row keys of any replica's objects in [start, end). The response is `ScannedKeys`."""
 
     start: bytes
     end: bytes
@@ -187,7 +187,7 @@ class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
 
 
 class ScanTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=103):
-    """Asks any replica for its tasks with ids in [start, end). The response is `ScannedTasks`."""
+    """Requests any replica's tasks with ids in [start, end). The response is `ScannedTasks`."""
 
     start: bytes
     end: bytes
@@ -208,7 +208,7 @@ class ScannedTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class ScanParts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=110):
-    """Asks a shard's leader to log a fence, and then which parts of schemas have data. It sends `ScannedParts`."""
+    """Requests that a shard's leader log a fence and scan for parts of schemas. The response is `ScannedParts`."""
 
     parts: tuple[SchemaPart, ...]
     fence: SchemaFence
@@ -222,7 +222,7 @@ class ScannedParts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
-    """Asks an object's leader to run a scheduled call and prepare its effects. The response is a `TaskOutcome`."""
+    """Requests that an object's leader run and prepare a scheduled call. The response is a `TaskOutcome`."""
 
     target: ObjectName
     call: Call
@@ -234,7 +234,7 @@ class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
 
 
 class FindTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """Asks whether a task with this name and target may be pending. The response is a `TaskOutcome`."""
+    """Checks whether a task with this name and target may be pending. The response is a `TaskOutcome`."""
 
     task: Task
 
@@ -261,7 +261,7 @@ class TaskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40
 
 
 class ReadObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
-    """Asks a shard's leader for objects that a transaction reads. The response is `ObjectRows`."""
+    """Requests the objects that a transaction reads from a shard's leader. The response is `ObjectRows`."""
 
     targets: tuple[ObjectName, ...]
     yields_to_locks: bool
@@ -284,13 +284,13 @@ class ReleaseObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class ValidateReads(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
-    """Asks a shard's leader whether objects still have these revisions, after a read index, for a `Vote`."""
+    """Requests a leader's `Vote` on whether objects still have these revisions after a read index."""
 
     reads: tuple[tuple[bytes, int], ...]
 
 
 class PreparePart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """Asks a participant's leader to log a `Prepare`, and then to release an advisory lock. It sends a `Vote`."""
+    """Requests that a participant's leader log a `Prepare`, and then release an advisory lock. It sends a `Vote`."""
 
     prepare: Prepare
     lock_id: int
@@ -312,13 +312,13 @@ class ResolveAttempts(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class AskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """Asks the primary to decide an attempt. The response is the `CommandOutcome` of a `Decide`."""
+    """Requests that the primary decide an attempt. The response is the `CommandOutcome` of a `Decide`."""
 
     attempt: Attempt
 
 
 class OfferSlots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
-    """Asks the target of a move whether it could adopt the slots now. The response is an `OfferOutcome`."""
+    """Checks whether the target of a move could adopt the slots now. The response is an `OfferOutcome`."""
 
     move: SlotMove
     size_bytes: int
@@ -332,7 +332,7 @@ class OfferOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6
 
 
 class ReconcileSlots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):
-    """Asks a shard's leader to log a `Reconcile` during a shard recovery. The response is a `ReconcileOutcome`."""
+    """Requests that a shard's leader log a `Reconcile` during a recovery. The response is a `ReconcileOutcome`."""
 
     command: Reconcile
 

@@ -12,6 +12,9 @@ read every part that is not retired. A node whose code cannot read some parts tr
 
 A rollback takes the same steps, and registers the older schema again under a new number.
 
+A recovery can bring back the data of retired parts. The running code then fails on those values instead of misreading
+them, and any code that starts afterwards must be able to read the parts, or must retire them again.
+
 Start with `registrar`. `scan` finds the parts that have data, and `newer_code` hands work to a node with a later
 schema. The replicated state is in `quorate.services.common.schema_registry`, and the comparison of two schemas in
 `quorate.objects.model.schema`.

@@ -73,7 +73,7 @@ class NewerCodeClient:
         self._schemas: Final = schemas
         self._tasks: Final = BackgroundTasks()
         self._running: Final[dict[int, tuple[asyncio.Task[None], asyncio.Queue[ObjectState]]]] = {}
-        """For each work id, the task that runs the work elsewhere, and the states that a transaction has asked for."""
+        """For each work id, the task that runs the work elsewhere, and the states that a transaction has requested."""
         self._sessions: Final[dict[int, _Responses]] = {}
         self._silent_nodes: Final[set[NodeId]] = set()
         """The nodes that did not respond the last time. They are tried last."""
@@ -205,7 +205,7 @@ class NewerCodeClient:
         try:
             while isinstance(output := await self._exchange(node, message), ReadObject):
                 self._worker.deliver(ReadObject(work.work_id, output.target))
-                # An earlier execution of the transaction may have asked for other objects.
+                # An earlier execution of the transaction may have requested other objects.
                 while (state := await states.get()).target != output.target:
                     pass
                 message = HandOver(message.session_id, message.step + 1, state)
@@ -249,9 +249,9 @@ class _Session:
         self.deadline_ms = 0
         self.step = 0
         self.read: ObjectName | None = None
-        """The object that the response to the current step has asked for, or None until there is a response."""
+        """The object that the response to the current step has requested, or None until there is a response."""
         self.outputs: deque[BatchResult | ReadObject | TransactionResult | None] = deque()
-        """The worker's messages for later steps, because a transaction can ask for several objects at once."""
+        """The worker's messages for later steps, because a transaction can request several objects at once."""
 
 
 class NewerCodeServer:

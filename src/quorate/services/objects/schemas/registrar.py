@@ -55,7 +55,7 @@ class SchemaRegistrar:
         self._schemas: list[Schema] = []
         """The parsed records of the registry."""
         self._compared: tuple[Schema, list[Incompatibility]] | None = None
-        """The last result of `_conflicts`. It holds until a record is added, because only that retires parts."""
+        """The last result of `_conflicts`. It holds until a record is added or a shard is recovered."""
         self._loaded: tuple[Catalogue, Schema] | None = None
         self._number = 0
         """The number of this node's schema, or 0 while it is not accepted."""
@@ -80,7 +80,7 @@ class SchemaRegistrar:
     def is_known(self, type_name: str, method: str) -> bool:
         """Return whether a member with a later schema has a method, even if that member is down.
 
-        An empty `type_name` asks for a transaction, and an empty `method` for the class itself.
+        An empty `type_name` means a transaction, and an empty `method` means the class itself.
         """
         schemas = [self._schemas[number - 1] for number, _ in self._newer_members()]
         return any(each.has_function(type_name, method) if method else type_name in each.classes for each in schemas)
@@ -126,7 +126,7 @@ class SchemaRegistrar:
         registry = self._registry
         number = registry.number_of(schema.digest) or None
         conflicts = self._conflicts(schema)
-        if number is not None and len(registry.nodes_running(number)) == len(self._host.members()):
+        if number is not None and not conflicts and len(registry.nodes_running(number)) == len(self._host.members()):
             return SchemaCheck(True, number)
         # The only member stops its old code before it starts the new one.
         running = registry if len(self._host.members()) > 1 else registry.with_only_members(())
@@ -136,9 +136,9 @@ class SchemaRegistrar:
         return SchemaCheck(not problems, number, problems)
 
     def _conflicts(self, schema: Schema) -> list[Incompatibility]:
-        """Return the parts that a schema cannot read, except the retired ones."""
+        """Return the parts that a schema cannot read, except those that are known to have no data."""
         if self._compared is None or self._compared[0] is not schema:
-            retired = {*self._registry.retired}
+            retired = {*self._registry.retired}.difference(self._registry.unconfirmed)
             changes = incompatible_changes(self._schemas, schema)
             self._compared = schema, [change for change in changes if change.part not in retired]
         return self._compared[1]
@@ -151,7 +151,7 @@ class SchemaRegistrar:
         if registry is None or registry is self._registry or self._is_stopped:
             return
         previous, self._registry, self.fence = self._registry, registry, registry.fence()
-        if registry.records != previous.records:
+        if (registry.records, registry.unconfirmed) != (previous.records, previous.unconfirmed):
             self._schemas += [parse_schema(record.json) for record in registry.records[len(self._schemas) :]]
             self._compared = None
             self._worker.set_schemas([record.json for record in registry.records], registry.retired)
@@ -197,10 +197,13 @@ class SchemaRegistrar:
             self._tasks.spawn(self._register(schema))
 
     def _is_usable(self, schema: Schema) -> bool:
-        """Return whether a schema is registered, may write all of its parts, and can read all other data."""
-        number = self._registry.number_of(schema.digest)
-        is_complete = number > 0 and all(part.number != number for part in self._registry.retired)
-        return is_complete and not self._conflicts(schema)
+        """Return whether a schema is the last one that was registered, and can read all other data.
+
+        An earlier schema needs a new number even without conflicts, because a worker never reads data with a later one.
+        """
+        return 0 < self._registry.number_of(schema.digest) == len(self._registry.records) and not self._conflicts(
+            schema
+        )
 
     # --- changes of the registry -----------------------------------------------------------------------
 
@@ -297,6 +300,7 @@ def _find_obstacles(registry: SchemaRegistry, schema: Schema, conflicts: Sequenc
         for conflict in conflicts
         if (is_rolling_out or conflict.part.name in schema.classes)
         and registry.nodes_running(conflict.part.number)
+        and conflict.part not in registry.retired
         and not 0 < own_number < conflict.part.number
     ]
     if not in_use:

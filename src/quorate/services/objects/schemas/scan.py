@@ -1,6 +1,6 @@
 """Finds out which parts of schemas have stored data on any shard, without running user code.
 
-As in a listing, each shard reports the slots that it owned throughout its scan, and shards are asked until the
+As in a listing, each shard reports the slots that it owned throughout its scan, and shards are queried until the
 responses cover every slot. A shard that adopts slots inherits the fence of their source, so slots that move after their
 scan cannot receive a fenced part either.
 """
@@ -44,7 +44,7 @@ class ScannedShard(Protocol):
 
 
 class PartScanner:
-    """Asks the leaders of all shards which parts of schemas they store, and serves such requests."""
+    """Queries the leaders of all shards for the parts of schemas that they store, and serves such requests."""
 
     def __init__(self, locator: ShardLocator, client: ShardClient) -> None:
         self._locator: Final = locator
@@ -56,7 +56,7 @@ class PartScanner:
         is_missing = bytearray(b"\1" * SLOT_COUNT)
         stored: set[SchemaPart] = set()
 
-        async def ask(shard: ShardId) -> None:
+        async def scan(shard: ShardId) -> None:
             with contextlib.suppress(ShardGone):
                 response: ScannedParts = await self._client.request(shard, ScanParts(parts, fence))
                 stored.update(response.parts)
@@ -67,7 +67,7 @@ class PartScanner:
             shard_map = self._locator.map
             ranges = [*shard_map.ranges, *shard_map.target]
             owners = {slots.shard: None for slots in ranges if is_missing.find(1, slots.start, slots.end) >= 0}
-            await asyncio.gather(*map(ask, owners))
+            await asyncio.gather(*map(scan, owners))
             if 1 not in is_missing:
                 return stored
             self._locator.ask_next_peer(self._locator.owner(is_missing.find(1)))

@@ -19,11 +19,12 @@ from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, re
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.schema_parts import SchemaPart
-from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.common.schema_registry import RunSchema, SchemaFence, SchemaRegistry
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.membership.commands import ChangeSchemas, Remove
+from quorate.services.membership.sharding import replica_sets
 from quorate.services.objects.service import make_service
 from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prepare, SetFence
 from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
@@ -59,8 +60,8 @@ def load(source: str) -> UserCode:
 class Deployment(Cluster):
     """A cluster in which each node can be restarted with other code."""
 
-    def __init__(self, node_count: int = 3) -> None:
-        self.sources = dict.fromkeys(range(node_count), FIRST)
+    def __init__(self, node_count: int = 3, source: str = FIRST) -> None:
+        self.sources = dict.fromkeys(range(node_count), source)
 
         def create_router(host: RouterHost, config: FrontendConfig) -> Router:
             worker = simulated_worker(load(self.sources[host.node_id]), ProcessBehavior())
@@ -99,8 +100,8 @@ class Deployment(Cluster):
         assert result.problem is None, result.problem
         return json.loads(result.value)
 
-    def check(self, source: str) -> SchemaCheck:
-        result = self.run(0, self.frontend(0).check_schema(load(source).catalogue.schema))
+    def check(self, source: str, node: int = 0) -> SchemaCheck:
+        result = self.run(node, self.frontend(node).check_schema(load(source).catalogue.schema))
         assert result is not None
         return result
 
@@ -170,6 +171,18 @@ def test_rollback_is_accepted_until_data_needs_the_newer_schema(shard_count: int
     assert not cluster.check(FIRST).compatible
     assert cluster.deploy(FIRST, 0) == [None]
     cluster.call(1, "annotate", "plums")
+
+
+def test_rollback_without_conflicts_can_read_the_tasks_of_the_newer_schema() -> None:
+    first = FIRST.replace("add(self)", "add(self, weight: float = 1)")
+    cluster = Deployment(source=first)
+    cluster.deploy(first.replace("float", "int | float"), 0, 1, 2)
+    cluster.call(0, "add_later")
+    cluster.deploy(first, 0, 1, 2)
+    tasks = cluster.shard(0).store.tasks
+    [task] = map(tasks.find, tasks.rows.keys(b"", None, 2))
+    assert task is not None and task.spec.schema == 2
+    assert (cluster.status(0).number or 0) >= task.spec.schema, "a worker does not read the tasks of a later schema"
 
 
 def test_schema_is_retired_once_it_has_no_data_and_no_member() -> None:
@@ -272,6 +285,41 @@ def test_schemas_survive_recovery() -> None:
     recovered = inspect_data_dir(disk).members.schemas
     assert recovered.records == source.members.schemas.records != ()
     assert not recovered.members
+
+
+def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migration() -> None:
+    without_upgrade = FIRST.replace("Object", "Object, version=2")
+    migrated = without_upgrade + "    @classmethod\n    def upgrade(cls, state, version): state['items'] *= 100\n"
+    cluster = Deployment(5)
+    cluster.reshard(2)
+    members = cluster.nodes.nodes[0].members
+    assert members.shard_map is not None
+    survivor, *lost = replica_sets(members)[members.shard_map.owner(key_slot("apples"))].nodes
+    node, other = (node for node in range(5) if node not in (survivor, *lost))
+    cluster.call(node, "add")
+    cluster.restart(migrated, *range(5))
+    cluster.sleep(5)
+    cluster.nodes.kill(survivor)
+    assert cluster.call(node, "add") == 101
+    cluster.restart(without_upgrade, node, other, *lost)
+    cluster.wait_until(lambda: all(each in cluster.routers() and cluster.status(each).number for each in (node, other)))
+    for each in lost:
+        cluster.nodes.kill(each)
+    cluster.restart(without_upgrade, survivor)
+    cluster.wait_until(lambda: survivor in cluster.routers() and cluster.status(survivor).number)
+
+    cluster.run(node, cluster.nodes.nodes[node].shard_operations.recover(lost, 1_000))
+    cluster.wait_until(lambda: cluster.nodes.nodes[node].members.sharding.active_recovery is None)
+    problem = cluster.run(node, cluster.frontend(node).call(ObjectName("stock", "apples"), "add", b"{}")).problem
+    assert problem is not None and "stored with schema 1" in problem.message
+    assert cluster.call(node, "add", "pears") == 1
+    assert "upgrade() was removed" in cluster.check(without_upgrade, node).problems[0]
+    assert not cluster.check(without_upgrade + "    note: str = ''", node).compatible
+
+    cluster.deploy(migrated, node, other, survivor)
+    assert cluster.call(node, "add") == 101
+    assert None not in cluster.deploy(without_upgrade, node)
+    assert not cluster.registry(node).unconfirmed
 
 
 def test_fence_rejects_commits_and_survives_snapshots_and_slot_moves() -> None:
