@@ -42,7 +42,7 @@ MUTANTS: Final = (
         (
             Change(
                 "quorate.consensus.common.election_timeout",
-                "return max(1, min(target_ms, self.max_election_timeout_ms) // self.election_timeout_ms)",
+                "return max(1, min(target_ms, limit_ms) // self.election_timeout_ms)",
                 "return 1",
             ),
         ),

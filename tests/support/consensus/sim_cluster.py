@@ -157,14 +157,14 @@ class SimCluster:
             config = server.config
             self.network.append(Envelope(config.node_id, send.to, send.message, config.incarnation))
 
-    def persist(self, node: NodeId) -> None:
-        """Make the server's oldest pending write durable."""
+    def persist(self, node: NodeId, sync_ms: int = 0) -> None:
+        """Make the server's oldest pending write durable, and report that this took `sync_ms`."""
         server = self.servers[node]
         batch = server.unsynced.popleft()
         for record in batch.records:
             server.durable.write(record)
         self._send(server, batch.messages)
-        self.step(node, Persisted(batch.ticket))
+        self.step(node, Persisted(batch.ticket, sync_ms))
 
     def crash(self, node: NodeId, surviving_records: int = 0) -> None:
         """Stop a server immediately. Only its first `surviving_records` unsynced records reach the disk."""

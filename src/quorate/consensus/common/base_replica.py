@@ -93,7 +93,7 @@ class BaseReplica(Generic[StateT]):
             ):
                 self._receive(event)
         elif isinstance(event, Persisted):
-            state.timing.sync_ms = event.sync_ms
+            state.timing.record_sync(event.sync_ms)
             self._on_persisted(event.ticket)
         elif isinstance(event, Propose):
             role = self._role

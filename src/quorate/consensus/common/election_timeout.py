@@ -8,6 +8,10 @@ that is longer than an election timeout.
 A candidate cannot measure the voters' disks. If its own disk is fast and theirs are slow, it would abandon every
 election just before the votes arrive, and its next request would keep the voters from starting their own. So each
 election that times out doubles the time allowed for the next one, until the group has a leader again.
+
+Both extensions end at the maximum election timeout, so that one stalled sync or a few lost messages do not delay a
+failover for long. Only a disk that is slow in consecutive syncs extends an election beyond it. Otherwise, every
+election would time out if two syncs took longer than the maximum.
 """
 
 from __future__ import annotations
@@ -19,6 +23,8 @@ ROUND_TRIPS_PER_TIMEOUT: Final = 20
 election.
 """
 SYNCS_PER_ELECTION: Final = 4
+MIN_SYNCS_PER_ELECTION: Final = 3
+"""The number of consistently slow syncs that an election may take, even beyond the maximum election timeout."""
 MAX_ROUND_TRIP_MS: Final = 1 << 20
 """A message that reports a longer round-trip time is invalid."""
 
@@ -34,11 +40,12 @@ class AdaptiveElectionTimeout:
         "_backoff",
         "_peak_ms",
         "_smoothed_ms",
+        "_sustained_sync_ms",
+        "_sync_ms",
         "election_timeout_ms",
         "max_election_timeout_ms",
         "min_election_timeout_ms",
         "round_trip_ms",
-        "sync_ms",
     )
 
     def __init__(self, min_election_timeout_ms: int, max_election_timeout_ms: int) -> None:
@@ -48,8 +55,10 @@ class AdaptiveElectionTimeout:
         """The election timeout that is currently in effect."""
         self.round_trip_ms = 0
         """The round-trip estimate that a leader sends to its followers."""
-        self.sync_ms = 0
+        self._sync_ms = 0
         """The duration of the last local disk sync."""
+        self._sustained_sync_ms = 0
+        """The shorter of the last two syncs, but at most the maximum election timeout."""
         self._smoothed_ms = 0.0
         self._peak_ms = 0
         self._backoff = 1
@@ -57,8 +66,14 @@ class AdaptiveElectionTimeout:
 
     def election_multiplier(self) -> int:
         """Return the number of election timeouts that an election may take."""
-        target_ms = max(SYNCS_PER_ELECTION * self.sync_ms, self._backoff * self.election_timeout_ms)
-        return max(1, min(target_ms, self.max_election_timeout_ms) // self.election_timeout_ms)
+        target_ms = max(SYNCS_PER_ELECTION * self._sync_ms, self._backoff * self.election_timeout_ms)
+        limit_ms = max(self.max_election_timeout_ms, MIN_SYNCS_PER_ELECTION * self._sustained_sync_ms)
+        return max(1, min(target_ms, limit_ms) // self.election_timeout_ms)
+
+    def record_sync(self, sync_ms: int) -> None:
+        """Record the duration of a local disk sync."""
+        self._sustained_sync_ms = min(sync_ms, self._sync_ms, self.max_election_timeout_ms)
+        self._sync_ms = sync_ms
 
     def on_election_timeout(self) -> None:
         """Double the time allowed for the next election. Not called for pre-votes, which wait for no disk."""

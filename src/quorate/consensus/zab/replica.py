@@ -256,6 +256,10 @@ class ZabReplica(BaseReplica[ZabState]):
         """
         state, role = self._state, self._role
         if not isinstance(role, Follower) or role.leader != sender:
+            if message.epoch > state.max_seen_epoch and self._leadership().leader is None:
+                # This server gave up while the sender was syncing the epoch, so it must wait longer next time.
+                state.max_seen_epoch = message.epoch
+                state.timing.on_election_timeout()
             return
         if message.epoch > state.accepted_epoch:
             if role.established:

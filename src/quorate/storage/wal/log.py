@@ -461,7 +461,9 @@ class WriteAheadLog:
         opening_block = BlockBuilder()
         for group, retention in self._retention.items():
             opening_block.add(group, retention.opening_records())
-        needed_bytes = SEGMENT_HEADER_BYTES + opening_block.size_bytes() + block_bytes
+        # Leave room for further blocks. Otherwise, an opening block that fills a segment would make every write rotate.
+        opening_bytes = opening_block.size_bytes()
+        needed_bytes = SEGMENT_HEADER_BYTES + opening_bytes + max(block_bytes, opening_bytes // 2)
         if not self.try_allocate():
             raise DiskFullError(
                 f"cannot allocate WAL segment {previous.sequence + 1}: {self._allocation_error}"

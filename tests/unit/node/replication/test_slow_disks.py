@@ -40,6 +40,26 @@ def test_candidate_with_a_fast_disk_waits_for_a_voter_with_a_slow_disk(protocol:
     cluster.wait_for_leader(timeout_s=20.0)
 
 
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_leader_is_elected_when_a_sync_takes_longer_than_the_maximum_election_timeout(protocol: str) -> None:
+    cluster = ZooKeeperCluster(3, seed=0, protocol=protocol)
+    leader = cluster.start_all()
+    for disk in cluster.disks.values():
+        disk.sync_s = (3.4, 3.6)
+    cluster.kill(leader)
+    cluster.wait_for_leader(timeout_s=180.0)
+
+
+def test_zab_follower_with_a_fast_disk_waits_for_an_elected_server_with_a_slow_disk() -> None:
+    """The follower writes nothing before NEWEPOCH arrives, so only its backoff can extend its wait."""
+    cluster = ZooKeeperCluster(3, seed=0, protocol="zab")
+    leader = cluster.start_all()
+    slow = max(node for node in cluster.nodes if node != leader)
+    cluster.disks[slow].sync_s = (1.9, 2.0)
+    cluster.kill(leader)
+    cluster.wait_for_leader(timeout_s=60.0)
+
+
 def test_membership_change_on_slow_disks_causes_no_election() -> None:
     """Each node saves the new member list in its identity file. That must not delay its heartbeats."""
     cluster = ZooKeeperCluster(3, seed=1)

@@ -44,6 +44,18 @@ def test_discarded_group_releases_its_segments_but_other_metadata_stays() -> Non
     assert (recovery.groups, recovery.metadata) == ({}, {2: b"kept"})
 
 
+def test_metadata_larger_than_a_segment_does_not_make_every_write_rotate() -> None:
+    disk = MemoryDisk()
+    wal, _ = WriteAheadLog.open(disk, segment_bytes=1024)
+    wal.append(1, [SaveMetadata(bytes(4000))])
+    for _ in range(20):
+        wal.append(1, [SaveState(b"vote")])
+        wal.commit()
+    assert len(wal.segments()) <= 4
+    wal.close()
+    assert WriteAheadLog.read(disk)[1].metadata == {1: bytes(4000)}
+
+
 def test_highest_applied_index_outlives_the_segment_that_recorded_it() -> None:
     disk = MemoryDisk()
     wal, _ = WriteAheadLog.open(disk, segment_bytes=1024)

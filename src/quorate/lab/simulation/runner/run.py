@@ -72,6 +72,7 @@ from quorate.lab.simulation.tracing.labels import TrafficLabeler
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.lab.simulation.workloads.registry import SERVICES
+from quorate.node.config.config import StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.group_manager import resolve_protocol
 from quorate.node.sharding.operations import SHARDED_SERVICE
@@ -98,6 +99,12 @@ GRACE_OPERATIONS = 40.0
 """Client timeouts are extended by the time that a client takes for this many operations, which is long at low rates."""
 SLOW_DISK_TIMEOUT_FACTOR = 3.0
 """The timeouts above are multiplied by this factor when disks are permanently slow."""
+SLOW_OBJECTS_STORAGE = StorageConfig(segment_bytes=1 << 18, snapshot_threshold_bytes=1 << 19)
+"""The storage settings for the objects service on permanently slow disks.
+
+Each segment repeats the schemas, which fill the simulator's usual 16 KiB. Most writes would then block the event loop
+while they allocate a segment, which does not happen with a real segment size.
+"""
 MAX_LEADERLESS_S = 30.0
 """The longest that a group may have no leader after the faults end, even with slow disks."""
 POLL_INTERVAL_S = 0.25
@@ -356,18 +363,20 @@ class _Run:
         simulation.network.on_listening = self._on_listening
         self._violation: Violation | None = None
         self._leaderless_since_s: dict[int, float] = {}
+        self._has_slow_disks = any(injection.fault == PersistentSlowDisk.name for injection in plan.injections)
+        self._has_tasks = any(service.name == SHARDED_SERVICE for service in by_group.values())
+        settings = ClusterSettings(
+            plan.nodes,
+            self._create_services(0),
+            cluster_protocol,
+            SPARE_NODES,
+            late_position=late_position,
+            shards=plan.shards,
+        )
+        if self._has_slow_disks and self._has_tasks:
+            settings = replace(settings, storage=SLOW_OBJECTS_STORAGE)
         self._cluster = SimulatedCluster(
-            simulation,
-            ClusterSettings(
-                plan.nodes,
-                self._create_services(0),
-                cluster_protocol,
-                SPARE_NODES,
-                late_position=late_position,
-                shards=plan.shards,
-            ),
-            protocols=self._observed_protocols,
-            services=self._create_services,
+            simulation, settings, protocols=self._observed_protocols, services=self._create_services
         )
         self._world = World(
             simulation,
@@ -381,7 +390,6 @@ class _Run:
         for group_id, service in by_group.items():
             if plan.shards > 1 and service.name == SHARDED_SERVICE:
                 self._replicas[group_id].shard_invariants = self._world.shards.invariants
-        self._has_tasks = any(service.name == SHARDED_SERVICE for service in by_group.values())
         self._workloads = [
             Workload(
                 simulation,
@@ -533,7 +541,7 @@ class _Run:
 
     def _wait_for(self, condition: Callable[[], bool], timeout_s: float, description: str) -> None:
         """Run the simulation until `condition` holds, or raise a "liveness" violation after `timeout_s`."""
-        if any(injection.fault == PersistentSlowDisk.name for injection in self.plan.injections):
+        if self._has_slow_disks:
             timeout_s *= SLOW_DISK_TIMEOUT_FACTOR
         deadline_s = self.simulation.now_s + timeout_s
         while not condition():
@@ -552,7 +560,9 @@ class _Run:
         for group in (CLUSTER_GROUP, *self._world.service_groups()):
             if group == LATE_SERVICE_GROUP and self._world.groups.is_service_missing():
                 continue  # A membership change delays its creation.
-            if self._cluster.leader(group) is not None:
+            # A shard that has lost its quorum waits for the operator and the recovery, not for an election.
+            may_lack_quorum = self._world.operator.is_recovering and group in self._world.shards.groups().values()
+            if may_lack_quorum or self._cluster.leader(group) is not None:
                 self._leaderless_since_s.pop(group, None)
             elif now_s - self._leaderless_since_s.setdefault(group, now_s) > MAX_LEADERLESS_S:
                 text = f"group {group} has had no leader for {MAX_LEADERLESS_S:.0f} s since the faults ended"
