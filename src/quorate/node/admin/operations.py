@@ -23,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing, closing
+from contextlib import ExitStack, aclosing, closing
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -52,6 +52,7 @@ from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.safety_check import ChangeAssessment, Transfer, assess_change
 from quorate.storage.backup import BackupEncoder, BackupHeader
+from quorate.storage.disk.api import File
 from quorate.storage.snapshots import SnapshotInfo
 
 PROBE_TIMEOUT_S: Final = 2.0
@@ -360,23 +361,20 @@ class AdminOperations:
 
     async def _prepare_backup(self, *, uses_local_disk: bool, is_partial: bool) -> StreamingResponse:
         """Take the snapshots, and return a response that streams them. Raises `SnapshotError`."""
-        if uses_local_disk and not self._needs_cut():
-            snapshots = await self._snapshot_local_groups(None)
-            # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
-            await _catch_up(self._node.groups()[-1])
-            if not self._needs_cut():
-                export = await self._prepare_export()
-                return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None, export))
-        from_leaders = [] if uses_local_disk else [group.group_id for group in self._unsharded_groups()]
-        cut = await self._node.backup_coordinator.take_cut(from_leaders, is_partial=is_partial)
-        try:
-            snapshots = await self._snapshot_local_groups(cut)
-            export = await self._prepare_export([shards_of(cut.members)[group] for group in cut.omitted_groups])
-        except BaseException:
-            cut.close()
-            raise
-        frames = self._stream_backup(snapshots, cut, export)
-        return StreamingResponse("application/octet-stream", frames, on_close=cut.close)
+        with ExitStack() as resources:
+            cut, snapshots = None, []
+            if uses_local_disk and not self._needs_cut():
+                snapshots = await self._snapshot_local_groups(None, resources)
+                # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
+                await _catch_up(self._node.groups()[-1])
+            if not uses_local_disk or self._needs_cut():
+                from_leaders = [] if uses_local_disk else [group.group_id for group in self._unsharded_groups()]
+                cut = await self._node.backup_coordinator.take_cut(from_leaders, is_partial=is_partial)
+                resources.callback(cut.close)
+                snapshots = await self._snapshot_local_groups(cut, resources)
+            omitted = [] if cut is None else [shards_of(cut.members)[group] for group in cut.omitted_groups]
+            frames = self._stream_backup(snapshots, cut, await self._prepare_export(omitted))
+            return StreamingResponse("application/octet-stream", frames, on_close=resources.pop_all().close)
 
     async def _prepare_export(self, omitted_shards: Sequence[int] = ()) -> LocalStateExport | None:
         """Return None if the cluster has no eventually consistent objects. Raises `SnapshotError`.
@@ -407,8 +405,12 @@ class AdminOperations:
         """Return whether the cluster has shards, or other groups that do not run on all members."""
         return bool(self._node.members.directory.replica_sets())
 
-    async def _snapshot_local_groups(self, cut: Cut | None) -> list[SnapshotInfo]:
-        """Return current snapshots of the groups that are not part of `cut`. Raises `SnapshotError`."""
+    async def _snapshot_local_groups(self, cut: Cut | None, resources: ExitStack) -> list[tuple[SnapshotInfo, File]]:
+        """Return current snapshots of the groups that are not part of `cut`. Raises `SnapshotError`.
+
+        Each file is opened at once and closed with `resources`, because a later snapshot or the removal of its group
+        may delete it before it has been sent.
+        """
         node = self._node
         groups = node.groups()
         if cut is not None:
@@ -423,7 +425,11 @@ class AdminOperations:
             raise SnapshotError(f"this node does not run group {min(missing)} yet; try again")
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
-                return [await self._fresh_snapshot(group) for group in groups]
+                snapshots = []
+                for group in groups:
+                    info = await self._fresh_snapshot(group)
+                    snapshots.append((info, resources.enter_context(closing(node.snapshotter.open(info)))))
+                return snapshots
         except TimeoutError:
             raise SnapshotError(
                 f"the snapshots were not complete after {SNAPSHOT_TIMEOUT_S:g} s; check this node's disk with "
@@ -446,7 +452,7 @@ class AdminOperations:
             await asyncio.sleep(0.02)
 
     async def _stream_backup(
-        self, snapshots: list[SnapshotInfo], cut: Cut | None, export: LocalStateExport | None
+        self, snapshots: list[tuple[SnapshotInfo, File]], cut: Cut | None, export: LocalStateExport | None
     ) -> AsyncIterator[bytes]:
         node = self._node
         local = node.local_identity()
@@ -458,8 +464,8 @@ class AdminOperations:
         )
         yield encoder.begin(header)
         try:
-            for info in snapshots:
-                with closing(node.snapshotter.open(info)) as file:
+            for info, file in snapshots:
+                with closing(file):
                     for frame in encoder.snapshot(info, file):
                         yield frame
             if cut is not None:

@@ -129,6 +129,28 @@ def test_backup_is_streamed_from_the_leader_if_no_snapshot_fits(
     cluster.close()
 
 
+def test_backup_is_complete_although_its_snapshots_are_replaced_during_the_download(tmp_path: Path) -> None:
+    cluster = ZooKeeperCluster(1)
+    leader = cluster.start_all()
+    cluster.pass_time(2)
+    responses = []
+
+    async def request_backup() -> None:
+        responses.append(await cluster.nodes[leader].operations.backup(None))
+
+    async def download_first() -> bytes:
+        assert isinstance(responses[0], StreamingResponse)
+        return b"".join([chunk async for chunk in responses[0].chunks])
+
+    for name in "abc":
+        write_some(cluster, leader, name)
+        cluster.run(request_backup())
+        cluster.pass_time(2)
+    (tmp_path / "backup").write_bytes(cluster.run(download_first()))
+    assert len(inspect(tmp_path / "backup").groups) == len(cluster.nodes[leader].groups())
+    cluster.close()
+
+
 def test_backup_whose_snapshot_times_out_gets_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = ZooKeeperCluster(1)
     leader = cluster.start_all()
