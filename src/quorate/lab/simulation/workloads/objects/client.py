@@ -313,9 +313,12 @@ class WorkloadClient:
         self._world.progress()
 
     async def _send(self, request: Request) -> Reply:
-        reply = msgspec.msgpack.decode(
-            await self._world.random.choice(self._clients).call(msgspec.msgpack.encode(request)), type=Reply
-        )
+        random = self._world.random
+        client = random.choice(self._clients)
+        reply = msgspec.msgpack.decode(await client.call(msgspec.msgpack.encode(request)), type=Reply)
+        # The Python client always tries the next node. Staying for a while keeps the requests to an isolated one.
+        if reply.problem is not None and reply.problem.code in ("unavailable", "unknown") and random.random() < 0.5:
+            client.switch_server()
         self._session_token = self._session_token.merge(reply.token)
         if (problem := reply.problem) is not None and request.kind == "cell":
             is_new_method = request.name in self._history.new_methods()
