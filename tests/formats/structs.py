@@ -549,10 +549,12 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     cluster_commands.FinishRecovery(map_version=1, move=shard_map.SlotMove(2, 3, 4, 5, 6), lost_slots=((7, 8),)),
     sharding.ShardRecovery(1, nodes=(2,), revision_bump=3, shards=(4,), lost_slots=((5, 6),), is_finished=True),
     replication_messages.ReplicaReport(1, "s2", membership.Configuration(3, {4: "s5"}), True, 6, 7, 8, 9, 10),
-    objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4),
+    objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4, min_revision=5),
     objects_recovery.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),)),
     routing_messages.ReconcileSlots(objects_commands.Reconcile(1)),
-    routing_messages.ReconcileOutcome(slots=((1, 2),), ownership_version=3, lost_slots=((4, 5),), in_doubt_count=6),
+    routing_messages.ReconcileOutcome(
+        slots=((1, 2),), ownership_version=3, lost_slots=((4, 5),), in_doubt_count=6, first_index=7
+    ),
     shard_map.SlotRange(start=1, end=2, shard=3),
     shard_map.SlotMove(version=1, source=2, target=3, start=4, end=5),
     shard_map.ShardMap(groups={1: 2}, version=3, ranges=(shard_map.SlotRange(4, 5, 6),), target=()),

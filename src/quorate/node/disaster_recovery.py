@@ -527,7 +527,7 @@ async def _stage_stores(
 ) -> tuple[RecoverySource, list[SnapshotInfo]]:
     """Prepare and stage each loaded store. Return `source` with those logs replaced, and the new snapshots."""
     groups, recovered, staged = dict(source.groups), dict(source.recovered), []
-    bumps = revision_bumps(_stores_of(source.stores), revision_bump)
+    bumps = revision_bumps(source.members, _stores_of(source.stores), revision_bump)
     for group_id, loaded in source.stores.items():
         protocol = _protocol_of(source.records(), group_id)
         old = groups.get(group_id) or _summarize_group(group_id, RecoveredState(), NO_CONFIGURATION, protocol)

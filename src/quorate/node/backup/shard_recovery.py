@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from quorate.node.sharding.topology import shards_by_group
 from quorate.services.api import RestorableStore
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
+from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 
 
@@ -96,14 +97,16 @@ def replace_omitted_shards(
             by_shard[move.source].skip_move(replace(move, end=min(adopted_end, move.end)))
 
 
-def revision_bumps(stores: Mapping[int, RestorableStore], revision_bump: int) -> dict[int, int]:
+def revision_bumps(members: ClusterStore, stores: Mapping[int, RestorableStore], revision_bump: int) -> dict[int, int]:
     """Return the amount by which to advance each group's revision.
 
-    All shards advance past the highest revision of any, because a lost slot move may have taken an object there.
+    All shards advance past the highest revision of any, because a lost slot move may have taken an object there. The
+    revisions of a shard that a partial backup omits are unknown, but they jumped if that shard was ever recovered.
     """
     bumps = dict.fromkeys(stores, revision_bump)
     revisions = {group: store.revision for group, store in stores.items() if isinstance(store, _ShardStore)}
     if revision_bump:
+        jumps = [replica_set.epoch.first_index for replica_set in replica_sets(members).values() if replica_set.epoch]
         for group, revision in revisions.items():
-            bumps[group] += max(revisions.values()) - revision
+            bumps[group] += max([*revisions.values(), *jumps]) - revision
     return bumps

@@ -225,9 +225,14 @@ def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShar
 def _redirect_stuck_move(store: ClusterStore, health: NodeHealth, replica_set: ReplicaSet) -> tuple[int, ...]:
     """Return the nodes to which a moving shard should go. They differ from its target if it may never get there."""
     nodes, previous = replica_set.nodes, replica_set.reached_nodes
-    is_stuck = any(node in health.stuck for node in nodes if node not in previous)
-    if is_stuck and all(node in store.members and store.members[node].incarnation for node in previous):
+    stuck = [node for node in nodes if node in health.stuck and node not in previous]
+    remaining = [node for node in previous if node in store.members and store.members[node].incarnation]
+    if stuck and len(remaining) == len(previous):
         return previous
+    # Another replica has left the cluster meanwhile, so only the stuck part of the move can be reverted.
+    sources = [node for node in remaining if node not in nodes and node in store.voters and node in health.live]
+    if stuck and sources and not store.is_promotion_pending(stuck[0]):
+        return tuple(sorted({sources[0], *nodes} - {stuck[0]}))
     # The group may have finished a move just before it was reverted, and now be waiting for a source that is dead.
     for source in sorted(health.lost.intersection(nodes)):
         for target in sorted(replica_set.replica_ids.keys() - {*nodes, *previous}):

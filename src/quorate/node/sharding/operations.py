@@ -100,8 +100,10 @@ class ShardOperations:
             is_last_attempt = asyncio.get_running_loop().time() >= deadline_s
             try:
                 plan = plan_recovery(store, reports, nodes, revision_bump)
+                # A node that has just rejoined with an empty data directory is not lost, but needs a moment to report.
+                is_fencing = not dry_run and plan.command is not None and bool(plan.command.incarnations)
                 # A replica that has moved in the meantime would seem to be missing.
-                if store.directory.version == version or is_last_attempt:
+                if (store.directory.version == version and not is_fencing) or is_last_attempt:
                     break
             except InvalidChangeError as error:
                 # A survivor that has just started, or is creating a replica, will report in a moment.

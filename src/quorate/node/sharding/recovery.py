@@ -72,6 +72,15 @@ class Survivors:
                 return True
         return False
 
+    def has_lost_quorum(self, earlier: Survivors) -> bool:
+        """Return whether the shard certainly has no quorum, given the reports that were collected before these.
+
+        Nodes report at different moments. During a change of the replica set, the reports of a healthy shard can
+        therefore seem to have no quorum. Logs that are the same in both collections had that state at the same moment.
+        """
+        first, second = ({node: r.position for node, r in found.replicas.items()} for found in (earlier, self))
+        return first == second and not self.silent and not self.can_elect()
+
     def most_up_to_date(self) -> NodeId | None:
         """Return the node with the most up-to-date log, or None if no survivor has an entry."""
         # A Paxos log can end with an entry of a newer ballot although it lacks later entries that were committed.
@@ -155,10 +164,9 @@ def _find_lost_incarnations(store: ClusterStore, reports: Reports, nodes: Collec
             if node not in declared_before:
                 raise InvalidChangeError(f"there is no node {node}; the members are {format_ids(sorted(members))}")
         elif reports.get(node) is None:
-            # A repeated request must not fence the empty data directory with which the node is just rejoining.
-            if member.incarnation and (member.voter or node not in declared_before):
+            if member.incarnation:
                 lost[node] = member.incarnation
-        elif not member.auto_promote and node not in declared_before:
+        elif not member.auto_promote and node not in store.removed.values():
             raise InvalidChangeError(f"node {node} is running with its data, so it is not lost: stop it, or omit it")
     return lost
 
@@ -198,6 +206,7 @@ class RecoveryCoordinator:
         with suppress(TimeoutError, ChangeRejectedError, OutcomeUnknownError):
             async with asyncio.timeout(ROUND_TIMEOUT_S):
                 version, before = store.version, replica_sets(store)
+                earlier = find_survivors(store, await self._collect_reports(store.directory.version))
                 reports = await self._collect_reports(store.directory.version)
                 recovery, shard_map = store.sharding.active_recovery, store.shard_map
                 if recovery is None or shard_map is None or store.version != version:
@@ -207,7 +216,7 @@ class RecoveryCoordinator:
                 commands = [
                     self._plan_epoch(shard, found, reports, recovery.revision_bump)
                     for shard, found in survivors.items()
-                    if current[shard] == before.get(shard) and not found.silent and not found.can_elect()
+                    if current[shard] == before.get(shard) and found.has_lost_quorum(earlier[shard])
                 ]
                 for command in commands:
                     if (await frontend.submit(command)).problem is None:

@@ -90,6 +90,9 @@ class RecoveryCommands:
         voters, registry = cluster.voters, cluster.group_registry
         for shard, replica_set in replica_sets(cluster).items():
             nodes = [node for node in replica_set.nodes if node not in lost]
+            if len(nodes) < len(replica_set.nodes) and not replica_set.is_starting_epoch:
+                # The replicas that a move was about to remove make up for the lost ones.
+                nodes += [node for node in replica_set.reached_nodes if node in voters and node not in nodes]
             if not any(node in voters for node in nodes):
                 # A survivor of an earlier epoch would delete its replica, which may be the last one now.
                 ids, first_id = replica_set.replica_ids, replica_set.first_replica_id

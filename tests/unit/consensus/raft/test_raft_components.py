@@ -200,7 +200,16 @@ def test_follower_adopts_the_round_trip_estimate_of_its_leader() -> None:
 
 def test_election_multiplier_allows_for_four_syncs_within_bounds() -> None:
     timing = AdaptiveElectionTimeout(400, 4000)
-    for sync_ms, multiplier in [(0, 1), (100, 1), (350, 3), (5_000, 10), (2_000, 15), (60_000, 15), (60_000, 30), (0, 1)]:
+    for sync_ms, multiplier in [
+        (0, 1),
+        (100, 1),
+        (350, 3),
+        (5_000, 10),
+        (2_000, 15),
+        (60_000, 15),
+        (60_000, 30),
+        (0, 1),
+    ]:
         timing.record_sync(sync_ms)
         assert (timing.election_multiplier(), timing.election_timeout_ms) == (multiplier, 400)
 

@@ -126,6 +126,20 @@ def test_cancelled_replacement_returns_the_replicas() -> None:
     assert cluster.nodes() == [(1, 2, 3)]
 
 
+def test_stuck_move_is_reverted_although_another_replica_is_being_replaced() -> None:
+    cluster = Sharded(4, {0: (1, 2, 3)})
+    cluster.apply_ok(Add(0, 5, address(5), replaces=3))
+    cluster.bind_incarnation(5)
+    cluster.finish()
+    cluster.apply_ok(PlaceShard(cluster.store.directory.version, 0, (1, 3, 4)))
+    swap = cluster.store.next_automatic_command()
+    assert swap is not None and cluster.apply_ok(swap) and cluster.nodes() == [(1, 4, 5)]
+
+    command = decisions.next_automatic_command(cluster.store, NodeHealth(frozenset({1, 2, 5}), stuck=frozenset({4})))
+
+    assert command is not None and cluster.apply_ok(command) and cluster.nodes() == [(1, 2, 5)]
+
+
 def test_wiped_node_cannot_take_over_or_cost_a_shard_its_quorum() -> None:
     cluster = Sharded(3, {0: (1,)})
     cluster.apply_ok(PlaceShard(cluster.store.directory.version, 0, (2,)))

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Collection, Sequence
 
 import pytest
+from msgspec.structs import replace
 
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.invariants.shards import find_leftover
 from quorate.node.membership.peer_admission import RemovedFromClusterError
-from quorate.node.sharding.recovery import RecoveryPlan
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.sharding.recovery import RecoveryPlan, Reports, plan_recovery
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.api import ClusterChangeError, ConsistencyLevel
+from quorate.services.membership.commands import FenceNodes
 from quorate.services.membership.sharding import ShardRecovery, replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.eventual.requests import Replicas
@@ -308,3 +312,83 @@ def test_nothing_changes_unless_a_shard_has_lost_its_quorum() -> None:
         with pytest.raises(ClusterChangeError, match=problem):
             start_recovery(cluster, nodes)
     assert store_of(cluster).sharding.recovery is None
+
+
+def test_shard_that_moves_while_the_reports_are_collected_is_not_recovered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The target reports while it is a learner, and the source only once it has given up its vote."""
+    cluster = filled_cluster(5, 4, 1)
+    leader = cluster.nodes.leader(0)
+    assert leader is not None
+    node, network = cluster.nodes.nodes[leader], cluster.simulation.network
+    broken, moving, other = [shard for shard in range(4) if leader not in nodes_of(cluster, shard)][:3]
+    [source], [target], lost = nodes_of(cluster, moving), nodes_of(cluster, other), nodes_of(cluster, broken)
+    kill(cluster, lost)
+    network.cut(node_host(source), node_host(target))
+    cluster.run(leader, node.shard_operations.move(moving, source, target))
+    cluster.wait_until(lambda: target in cluster.replicas(moving))
+    group, collect = cluster.shard(source, moving).group, node._recovery._collect_reports
+    assert isinstance(group, ReplicatedGroup)
+
+    async def collect_with_slow_source(version: int) -> Reports:
+        reports = await collect(version)
+        if all(report is None or report.replicas is not None for report in reports.values()):
+            monkeypatch.undo()
+            network.heal(node_host(source), node_host(target))
+            while source in (current := group.replica.configuration()).voters or current.is_joint:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+            return {**reports, source: (await collect(version))[source]}
+        return reports
+
+    monkeypatch.setattr(node._recovery, "_collect_reports", collect_with_slow_source)
+
+    assert recover(cluster, lost, 1).shards == (broken,)
+    assert nodes_of(cluster, moving) == (target,)
+
+
+def test_node_that_has_just_been_admitted_with_an_empty_disk_is_not_fenced() -> None:
+    cluster = filled_cluster(5, 1, 1)
+    [dead] = nodes_of(cluster, 0)
+    wiped = (dead + 1) % 5
+    kill(cluster, [wiped, dead])
+    cluster.nodes.wipe(wiped)
+    cluster.boot(wiped)
+    cluster.wait_until(lambda: not store_of(cluster).members[wiped].voter)
+
+    assert recover(cluster, [wiped, dead], 1).nodes == (dead,)
+    assert store_of(cluster).members[wiped].voter
+
+
+def test_node_of_an_earlier_recovery_can_be_declared_lost_while_it_is_resynced() -> None:
+    cluster = filled_cluster(5, 1)
+    store = ClusterStore.deserialize(store_of(cluster).serialize())
+    _, learner, dead = nodes_of(cluster, 0)
+    store.members[learner] = replace(store.members[learner], voter=False, auto_promote=True)
+    store.sharding = replace(store.sharding, lost_incarnations={"earlier": learner})
+    operations = cluster.nodes.nodes[0]._service_operations
+    reports = cluster.run(0, operations.collect_replica_reports(store.directory.version))
+
+    plan = plan_recovery(store, {**reports, learner: None, dead: None}, [learner, dead], BUMP)
+
+    assert plan.command is not None and plan.command.incarnations.keys() == {learner, dead}
+
+
+def shrink_to_lost_nodes() -> tuple[Cluster, list[int]]:
+    """Return a cluster whose only shard is moving from five nodes to three, two of which have just been killed."""
+    cluster = Cluster(node_count=5)
+    cluster.start_reshard(1, 3)
+    lost = [node for node in nodes_of(cluster, 0) if node != cluster.leader][:2]
+    kill(cluster, lost)
+    return cluster, lost
+
+
+def test_shard_is_recovered_if_most_of_the_replicas_that_stay_are_lost_during_a_move() -> None:
+    cluster, lost = shrink_to_lost_nodes()
+    cluster.sleep(3)
+    assert recover(cluster, lost).shards == (0,)
+
+
+def test_fence_does_not_reduce_a_moving_shard_to_one_replica() -> None:
+    cluster, lost = shrink_to_lost_nodes()
+    store = ClusterStore.deserialize(store_of(cluster).serialize())
+    assert store.execute(FenceNodes({node: store.members[node].incarnation for node in lost}, BUMP)).problem is None
+    assert {*replica_sets(store)[0].nodes} == {*cluster.routers()}

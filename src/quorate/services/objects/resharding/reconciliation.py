@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -21,24 +21,33 @@ async def reconcile_shards(
     client: ShardClient, shard_map: ShardMap, recovered: Collection[ShardId], version: int
 ) -> Reconciliation:
     """Implement `quorate.services.sharded.Router.reconcile_shards`."""
-    shards, move, adopted = {*recovered}, shard_map.next_move(), None
-    if move is not None:
-        shards |= {move.source, move.target}
-        adopted = _adopted_part(move, await client.request(move.target, ReconcileSlots(Reconcile(version))))
+
+    async def log(commands: Mapping[ShardId, Reconcile]) -> dict[ShardId, ReconcileOutcome]:
+        requests = [
+            asyncio.create_task(client.request(shard, ReconcileSlots(command))) for shard, command in commands.items()
+        ]
+        try:
+            return dict(zip(commands, await asyncio.gather(*requests), strict=True))
+        finally:
+            for request in requests:
+                request.cancel()
+
+    # Every shard is sealed, because any of them may later receive paused outbound requests from a recovered one.
+    sealed = await log(dict.fromkeys(shard_map.groups, Reconcile(version)))
+    move = shard_map.next_move()
+    adopted = None if move is None else _adopted_part(move, sealed[move.target])
     ranges = (shard_map if adopted is None else shard_map.with_move(adopted)).ranges
-    requests = {
-        shard: ReconcileSlots(
-            Reconcile(version, tuple((r.start, r.end) for r in ranges if r.shard == shard), shard_map.version)
-        )
-        for shard in sorted(shards)
+    commands = {
+        shard: Reconcile(version, tuple((r.start, r.end) for r in ranges if r.shard == shard), shard_map.version)
+        for shard in sorted({*recovered, *(() if move is None else (move.source, move.target))})
     }
-    outcomes: dict[ShardId, ReconcileOutcome] = {}
+    if move is not None and adopted is None:
+        commands[move.source] = replace(commands[move.source], min_revision=sealed[move.target].first_index)
     # A recovered shard may need another one to decide its prepared transactions, so all get their slots first.
-    while unfinished := [shard for shard in requests if shard not in outcomes or outcomes[shard].in_doubt_count]:
-        if outcomes:
-            await asyncio.sleep(4 * RETRY_DELAY_S)
-        for shard in unfinished:
-            outcomes[shard] = await client.request(shard, requests[shard])
+    outcomes = await log(commands)
+    while unfinished := {shard: command for shard, command in commands.items() if outcomes[shard].in_doubt_count}:
+        await asyncio.sleep(4 * RETRY_DELAY_S)
+        outcomes |= await log(unfinished)
     lost = [span for shard in sorted(recovered) for span in outcomes[shard].lost_slots]
     return Reconciliation(adopted, subtract_slots(lost))
 
@@ -55,6 +64,8 @@ async def on_reconcile(shard: MovingShard, request: ReconcileSlots) -> Reconcile
     """Log a `Reconcile` on a shard's leader, and describe the store. Return None if it may not have been applied."""
     if not isinstance(await shard.submit(msgspec.msgpack.encode(request.command), shard.group.leadership.term), int):
         return None
-    store = shard.store
-    in_doubt_count = store.prepared.count_before(store.recovery.first_index)
-    return ReconcileOutcome(store.held_slots(), store.ownership.version, store.recovery.lost_slots, in_doubt_count)
+    store, state = shard.store, shard.store.recovery
+    in_doubt_count = store.prepared.count_before(state.first_index)
+    return ReconcileOutcome(
+        store.held_slots(), store.ownership.version, state.lost_slots, in_doubt_count, state.first_index
+    )

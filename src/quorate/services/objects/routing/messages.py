@@ -346,6 +346,8 @@ class ReconcileOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     lost_slots: SlotSpans
     in_doubt_count: int
     """The number of transactions that were prepared before the shard's epoch began, and are not resolved yet."""
+    first_index: int
+    """See `RecoveryState.first_index`."""
 
 
 RequestBody: TypeAlias = (

@@ -359,6 +359,8 @@ class Reconcile(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """The slots that the shard owns from now on. It deletes the rows of all others. None only seals the shard."""
     map_version: _Counter = 0
     """The version of the slot map from which `slots` were derived."""
+    min_revision: _Counter = 0
+    """The shard's revision advances to this one, because it may take back slots that had later revisions elsewhere."""
 
 
 MoveCommand: TypeAlias = Drain | Release | Adopt | Purge

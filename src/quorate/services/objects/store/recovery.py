@@ -7,6 +7,7 @@ The map cannot change during a recovery, but one move may be half done, and its 
 that. The target's log decides the move. A `Reconcile` without slots first *seals* the target, which then ignores the
 rest of the move. If the target had adopted the slots by then, it may have served them, so the move is complete.
 Otherwise the source takes them back. It still has their rows, because it purges only moves that the map has recorded.
+Its revision then jumps like that of a recovered shard, because a recovered target may have served the slots.
 """
 
 from __future__ import annotations

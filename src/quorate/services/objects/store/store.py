@@ -169,7 +169,7 @@ class ObjectsStore:
         self.outbound_paused = False
         """Set by a restore or recovery. No outbound HTTP request is sent until an `EnableOutbound`."""
         self.outbound_resumed = False
-        """Whether an `EnableOutbound` was applied since the last restore."""
+        """Whether an `EnableOutbound` was applied since the last restore or shard recovery."""
         self.fence = SchemaFence()
         self._fenced_parts: frozenset[SchemaPart] = frozenset()
         self.locks: Final = LockTable()
@@ -555,29 +555,33 @@ class ObjectsStore:
             return Aborted(AbortReason.INVALID_COMMAND)
         if version < state.sealed_version:
             return Aborted(AbortReason.WRONG_SHARD)
+        if version > state.sealed_version:
+            self.outbound_resumed = False  # The operator has yet to review the tasks of the recovered shards.
         if slots is None or version == state.reconciled_version:
             self.recovery = msgspec.structs.replace(state, sealed_version=version)
             return self.revision
         held, released = self.held_slots(), state.suspended_release or self.ownership.released
-        if released is not None and released.version > command.map_version:
-            held += ((released.start, released.end),)
-        lost = subtract_slots([*state.lost_slots, *subtract_slots(slots, held)])
+        is_unrecorded = released is not None and released.version > command.map_version
+        frozen = [(released.start, released.end)] if released is not None and is_unrecorded else []
+        lost = subtract_slots([*state.lost_slots, *subtract_slots(slots, [*held, *frozen])])
         self.recovery = RecoveryState(state.first_index, version, version, lost_slots=lost)
         owned = [(start, end, SlotState.OWNED) for start, end in slots]
-        self.ownership = Ownership(owned, max(self.ownership.version, command.map_version))
-        self._purge_foreign_rows(subtract_slots([(0, SLOT_COUNT)], slots))
-        self.revision += 1
+        # The mover purges a completed move once the map has recorded it. Until then, the target may still be lost.
+        to_purge = released if subtract_slots(frozen, slots) else None
+        self.ownership = Ownership(owned, max(self.ownership.version, command.map_version), to_purge)
+        self._purge_foreign_rows(subtract_slots([(0, SLOT_COUNT)], [*slots, *frozen]))
+        self.revision = max(self.revision, command.min_revision) + 1
         return self.revision
 
     def _purge_foreign_rows(self, spans: SlotSpans) -> None:
-        """Delete the rows of the slots that are not owned. It scans every table, which only a recovery can afford."""
+        """Delete the rows of these slots. It scans every table, which only a recovery can afford."""
 
         def keys(table: Table) -> list[bytes]:
             return table.keys(b"", None, len(table))
 
-        owns = self.ownership.owns
+        foreign = Ownership([(start, end, SlotState.OWNED) for start, end in spans])
         for key in keys(self.objects):
-            if not owns(object_slot(key)):
+            if foreign.owns(object_slot(key)):
                 self.objects.delete(key)
         stored_ms = {key[TIMESTAMP_BYTES:]: key_timestamp_ms(key) for key in keys(self.results.opaque_index)}
         for start, end in spans:
