@@ -79,7 +79,14 @@ class Schema(msgspec.Struct, frozen=True):
 
 def parse_schema(text: str) -> Schema:
     """Parse the output of `Schema.to_json`. Raises `ValueError` if the text is invalid."""
-    return msgspec.json.decode(text, type=Schema)
+    try:
+        schema = msgspec.json.decode(text, type=Schema)
+    except RecursionError as error:
+        raise ValueError("it is nested too deeply") from error
+    for layout in (*(state.layout for state in schema.classes.values()), *schema.functions.values()):
+        if ROOT not in layout.records:
+            raise ValueError(f"the fields of {layout.name} are missing")
+    return schema
 
 
 # --- describing code ----------------------------------------------------------------------------

@@ -118,6 +118,15 @@ def test_schemas_are_numbered_and_the_cluster_knows_who_runs_them() -> None:
     assert not old.newer_nodes() and old.is_known("stock", "annotate") and not old.is_known("stock", "other")
 
 
+def test_check_rejects_a_malformed_schema() -> None:
+    cluster = Deployment()
+    schema = json.loads(load(FIRST).catalogue.schema)
+    schema["functions"]["stock/add"]["records"] = {}
+    for text in (json.dumps(schema), '{"unknown": ' + "[" * 100_000):
+        with pytest.raises(ValueError, match=r"fields of Stock\.add are missing|nested too deeply"):
+            cluster.run(0, cluster.frontend(0).check_schema(text))
+
+
 def test_refused_node_fails_readiness_and_keeps_voting() -> None:
     cluster = Deployment()
     cluster.call(0, "add")
