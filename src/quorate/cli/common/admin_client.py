@@ -22,6 +22,7 @@ from quorate.cli.common.credentials import Credentials
 from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection
 from quorate.net.wire.admin import (
+    MAX_SCHEMA_CHECK_BYTES,
     ChangeResponse,
     Diagnostics,
     MemberList,
@@ -136,6 +137,8 @@ async def request_schema_check(
 ) -> SchemaCheck:
     """Send `POST /schemas/check`, which changes nothing, or raise `AdminRequestError`."""
     body = msgspec.json.encode({"schema": schema_json})
+    if len(body) > MAX_SCHEMA_CHECK_BYTES:
+        raise AdminRequestError(f"its schema has {len(body):,} bytes, and the limit is {MAX_SCHEMA_CHECK_BYTES:,}")
     request = _http_request(address, credentials, "POST", "/schemas/check", body)
     return _decode(_successful_body(*await _with_timeout(request, timeout_s, credentials)), SchemaCheck)
 

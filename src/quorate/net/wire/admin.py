@@ -8,9 +8,14 @@ previous release during a rolling upgrade. This module imports no other part of 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
+
+MAX_SCHEMA_CHECK_BYTES: Final = 4 << 20
+"""The largest body of `POST /schemas/check`. A schema repeats a class for each method that takes or returns it, so 40
+methods with a nested argument and result already need about 200 KiB.
+"""
 
 
 class MemberStatus(msgspec.Struct, frozen=True):

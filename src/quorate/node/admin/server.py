@@ -42,7 +42,7 @@ from quorate.net.http1.messages import (
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import read_json_object, read_query
 from quorate.net.server.connection_budget import ConnectionShare
-from quorate.net.wire.admin import MemberList, NodeStatus
+from quorate.net.wire.admin import MAX_SCHEMA_CHECK_BYTES, MemberList, NodeStatus
 from quorate.node.admin import health
 from quorate.node.admin.console import Console
 from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
@@ -50,7 +50,11 @@ from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
 
-HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=160 << 10)
+HTTP_OPTIONS: Final = HttpOptions(
+    max_connections=MAX_SUBSCRIBERS + 64,
+    max_body_bytes=160 << 10,
+    max_body_bytes_by_path={"/schemas/check": MAX_SCHEMA_CHECK_BYTES},
+)
 """The connection limit stays below `RESERVED_FDS`, the number of file descriptors that client connections may not
 use. A body has room for the largest value that the console edits, even if JSON escapes double its size.
 """
@@ -165,6 +169,10 @@ class AdminRouter:
         except BadRequestError as error:
             return bad_request(error)
 
+    def authorize_upload(self, request: Request) -> Response | None:
+        """Reject a large body before it is buffered, unless an operator sends it."""
+        return self._authorize(request, self._authorizer.authenticate(request), needs_operator=True)
+
     def _dispatch(self, request: Request) -> HandlerResult:
         if self._console is not None and (public_response := self._console.handle_public(request)) is not None:
             return public_response
@@ -175,11 +183,6 @@ class AdminRouter:
             return self._anonymous_probe(path)
         needs_operator = method != "GET" or path in OPERATOR_ONLY_PATHS
         if (rejection := self._authorize(request, caller, needs_operator)) is not None:
-            if self._audit is not None:
-                reason = rejection.status.phrase.lower()
-                self._audit.record_denial(
-                    "admin", caller.principal, request.client_host, f"{request.method} {path}", reason
-                )
             return rejection
         self.connections.identify(request.peer, caller.principal.verified_name)
         required = Permission.WRITE if needs_operator else Permission.READ
@@ -200,12 +203,17 @@ class AdminRouter:
         return self._audit_request(self._audit, request, caller, body, reply)
 
     def _authorize(self, request: Request, caller: Caller, needs_operator: bool) -> Response | None:
-        """Return an error response if the caller may not make this request, otherwise None."""
+        """Return None if the caller may make this request. Otherwise audit the denial and return an error response."""
+        rejection: Response | None = None
         if not caller.permission:
-            return UNAUTHORIZED_RESPONSE
-        if not needs_operator:
-            return None
-        return FORBIDDEN_RESPONSE if caller.permission < Permission.WRITE else self._authorizer.check_origin(request)
+            rejection = UNAUTHORIZED_RESPONSE
+        elif needs_operator:
+            is_operator = caller.permission >= Permission.WRITE
+            rejection = self._authorizer.check_origin(request) if is_operator else FORBIDDEN_RESPONSE
+        if rejection is not None and self._audit is not None:
+            operation, reason = f"{request.method} {request.path}", rejection.status.phrase.lower()
+            self._audit.record_denial("admin", caller.principal, request.client_host, operation, reason)
+        return rejection
 
     def _anonymous_probe(self, path: str) -> Response:
         """Respond to an unauthenticated probe with only the status, because the reasons reveal cluster details."""
@@ -263,5 +271,7 @@ class AdminListener(HttpServer):
     def __init__(
         self, router: AdminRouter, scheduler: Scheduler | None = None, memory: MemoryBudget | None = None
     ) -> None:
-        options = dataclasses.replace(HTTP_OPTIONS, connections=router.connections)
+        options = dataclasses.replace(
+            HTTP_OPTIONS, connections=router.connections, authorize_upload=router.authorize_upload
+        )
         super().__init__(router.handle, options, scheduler, memory)

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any, TypeVar
 
 import h11
@@ -16,7 +17,7 @@ from hypothesis import strategies as st
 
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
-from quorate.net.wire.admin import NodeStatus
+from quorate.net.wire.admin import MAX_SCHEMA_CHECK_BYTES, NodeStatus
 from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz, readyz_eventual
 from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
@@ -355,6 +356,32 @@ def test_backup_is_streamed() -> None:
     backup = FakeBackup()
     head = send_raw(b"HEAD /backup HTTP/1.1\r\nHost: localhost\r\n\r\n", make_router(backup))
     assert head.startswith(b"HTTP/1.1 200") and head.endswith(b"\r\n\r\n") and backup.produced == 0
+
+
+@pytest.mark.parametrize(
+    ("path", "token", "size_bytes", "is_complete", "expected"),
+    [
+        ("/schemas/check", "token-of-an-operator", 1 << 20, True, 200),
+        ("/schemas/check", "token-of-an-operator", MAX_SCHEMA_CHECK_BYTES, True, 413),
+        ("/schemas/check", "token-of-an-observer", 200 << 10, False, 403),
+        ("/schemas/check", "an-unknown-token", 200 << 10, False, 401),
+        ("/shards/recover", "token-of-an-operator", 200 << 10, True, 413),
+    ],
+)
+def test_only_an_operator_may_send_a_large_schema(
+    tmp_path: Path, path: str, token: str, size_bytes: int, is_complete: bool, expected: int
+) -> None:
+    files = {f"{role}_token_file": role for role in ("operator", "observer")}
+    for role in files.values():
+        (tmp_path / role).write_text(f"token-of-an-{role}")
+        (tmp_path / role).chmod(0o600)
+    settings = {"cluster": "lab", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}, "admin": files}
+    authorizer = Authorizer(make_config(settings, directory=tmp_path))
+    router = AdminRouter({("POST", path): lambda _: json_response({})}, authorizer)
+    request = post(path, b'{"schema": "%b"}' % (b"x" * size_bytes))
+    request = request.replace(b"\r\n", f"\r\nAuthorization: Bearer {token}\r\n".encode(), 1)
+    # Other callers are rejected before the end of the body.
+    assert send_raw(request if is_complete else request[:-1], router).startswith(b"HTTP/1.1 %d" % expected)
 
 
 def test_failed_backup_is_distinguishable_from_a_complete_one() -> None:
