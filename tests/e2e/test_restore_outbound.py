@@ -59,7 +59,7 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
         account = f"http://{node.config.listen['objects']}/account/ann"
         request_json(f"{account}/remind_soon", {})
         eventually(lambda: request_json(account)["reminded"], "scheduled calls run during the pause")
-        assert "outbound requests are PAUSED after a restore (1 pending)" in succeed(restored.command("status"))
+        assert "requests are PAUSED after a restore or recovery (1 pending)" in succeed(restored.command("status"))
         assert not received
 
         succeed(restored.command("task", "resume-outbound"))

@@ -188,11 +188,11 @@ class ClusterView:
         ]
 
     def outbound_warnings(self) -> list[str]:
-        """Return a message if a restore has paused outbound requests."""
+        """Return a message if a restore or a recovery has paused outbound requests."""
         if (pending := self.paused_outbound_requests()) is None:
             return []
         return [
-            f"outbound requests are PAUSED after a restore ({pending:,} pending): "
+            f"outbound requests are PAUSED after a restore or recovery ({pending:,} pending): "
             "unless this is a rehearsal, run `quorate task resume-outbound`"
         ]
 
@@ -324,10 +324,18 @@ class ClusterView:
         return f"object code: rollout in progress, {progress}; {rest}"
 
     def code_mismatch_warnings(self) -> list[str]:
-        """Return a message for each node whose object classes differ from the leader's, or with shards from most."""
+        """Return a message for each node whose object classes differ from those of a reference node.
+
+        During a rollout, that node has the newest schema. Otherwise it is the leader, or with shards has the most
+        common code.
+        """
         hashes = {status.node: found for status in self.statuses() if (found := status.code_hash()) is not None}
         hashes = {node: found for node, found in hashes.items() if node not in self.refusals()}
-        if self.shard_leaders():
+        running = [each.nodes for each in self.registered_schemas() if each.nodes]
+        reference = next((node for node in running[-1] if hashes.get(node)), None) if len(running) > 1 else None
+        if reference is not None:
+            source = f"node {reference}"
+        elif self.shard_leaders():
             counts = Counter(filter(None, hashes.values()))
             reference = max(hashes, key=lambda node: counts[hashes[node]], default=None)
             source = f"node {reference}"

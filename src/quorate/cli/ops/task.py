@@ -88,13 +88,13 @@ Examples:
   quorate task resume-outbound --endpoint 10.0.0.1:4181
 
 After `quorate snapshot restore` or `quorate recover`, the requests that objects schedule with later().post() are kept
-but not sent, and Consul's HTTP and TCP checks do not run. `quorate status` shows how many are pending. Do not resume
-them in a rehearsal.
+but not sent, and Consul's HTTP and TCP checks do not run. `quorate shard recover` pauses the requests of the recovered
+shards. `quorate status` shows how many are pending. Do not resume them in a rehearsal.
 """,
 )
 @endpoint_option
 def resume_outbound(endpoints: Endpoints) -> None:
-    """Resume outbound requests after a restore.
+    """Resume outbound requests after a restore or recovery.
 
     The original cluster may already have sent or cancelled some of the pending requests.
     """

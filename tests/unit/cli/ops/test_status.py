@@ -331,6 +331,27 @@ def test_node_with_different_code_than_leader_is_reported(code: int, message: st
     assert result.output.count(f"node 2 {message}") == 1
 
 
+def test_rollout_asks_to_restart_the_nodes_with_the_older_code() -> None:
+    registered = [
+        {"number": 1, "digest": "old", "nodes": [0, 1], "retired": []},
+        {"number": 2, "digest": "new", "nodes": [2], "retired": []},
+    ]
+
+    def status(node: int, admins: list[str]) -> Any:
+        body = make_node_status(node, admins)
+        frontend = body["groups"][0]["frontend"] = {"code_hash": 17 if node == 2 else 4711}
+        router = {"service": "objects", "group": body["groups"][0]["group"], "serving": True, "map_version": 0}
+        body["routers"] = [{**router, "shards": {}, "frontend": frontend, "schemas": {"registered": registered}}]
+        return body
+
+    with fake_cluster(status) as admins:
+        output = run_status(admins[0]).output
+    assert "rollout in progress, 1 of 3 nodes run schema 2" in output
+    assert [line for line in output.splitlines() if "different code" in line] == [
+        f"node {node} is running different code from node 2: restart it with the same file" for node in (0, 1)
+    ]
+
+
 def test_default_endpoints_come_from_local_cluster_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     ports = BasePorts({"etcd": 12379}, 13181, 14181)
