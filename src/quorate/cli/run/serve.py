@@ -169,8 +169,8 @@ def serve(
         check_data_format(data)
     with locked_directory(data):
         if fresh:
-            # Check the ports first, so that the data of nodes that are still running is not deleted.
-            check_ports(ports, nodes or DEFAULT_NODES)
+            # Check first, so that the data is not deleted while its nodes still run, or if the new ones cannot.
+            _check_cluster(ports, nodes or DEFAULT_NODES, replicas)
             remove_cluster(data)
         run = partial(_run_local_cluster, file, data, nodes, shards, replicas, ports, settings, watcher)
         try:
@@ -200,7 +200,7 @@ def _run_local_cluster(
         None,
         SERVICES,
         default_nodes=DEFAULT_NODES,
-        validate=lambda metadata: check_ports(ports, metadata.nodes),
+        validate=lambda metadata: _check_cluster(ports, metadata.nodes, replicas),
     )
     next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
     cluster = run_cluster(
@@ -211,6 +211,14 @@ def _run_local_cluster(
     except CodeRefusedError as error:
         advice = "Or start over with --fresh, which deletes all stored objects."
         raise CliError(f"{file} is incompatible with the objects stored in {data}:\n{error.reason}\n{advice}") from None
+
+
+def _check_cluster(ports: BasePorts, nodes: int, replicas: int | None) -> None:
+    """Raise an error if a local cluster with this many nodes cannot start."""
+    if replicas is not None and replicas > nodes:
+        problem = f"{replicas} replicas of each shard need as many nodes, but the cluster has {nodes} (see --nodes)"
+        raise click.BadParameter(problem, param_hint="--replicas")
+    check_ports(ports, nodes)
 
 
 def _local_cluster_settings(
