@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -201,6 +202,13 @@ def test_added_field_needs_a_constant_default(
     found = refusal(STATE.format(base=base, added=""), new)
     assert ("give it a constant default such as None" in found) if is_refused else not found
     assert not refusal(new, new.replace("lines:", "other: int = 0\n    lines:")), "stored values have the field"
+
+
+def test_source_of_a_class_is_parsed_once_for_all_methods() -> None:
+    methods = "".join(f"    def put{index}(self, line: Line) -> Line: ...\n" for index in range(3))
+    with patch("inspect.getsource", side_effect=OSError) as getsource:
+        load_source(f"@dataclass\nclass Line:\n    count: int = 0\nclass Cart(quorate.Object):\n{methods}")
+    assert [call.args[0].__name__ for call in getsource.call_args_list].count("Line") == 1
 
 
 def test_default_that_is_computed_at_import_is_not_a_constant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

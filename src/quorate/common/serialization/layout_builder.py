@@ -9,7 +9,7 @@ import inspect
 import textwrap
 import typing
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from types import CodeType, FunctionType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NotRequired, Required, Union, get_args, get_origin
 
@@ -79,24 +79,33 @@ def mark_computed_defaults(cls: type, fields: list[DeclaredField]) -> list[Decla
     """Mark defaults such as `created: datetime = datetime.now()` as varying, if the source of the class is known."""
     if all(field.make_default is None for field in fields):
         return fields
-    try:
-        [definition] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
-    except (OSError, TypeError, SyntaxError, ValueError):
-        return fields
-    varying = {
-        ast.unparse(statement.target)
-        for statement in getattr(definition, "body", ())
-        if isinstance(statement, ast.AnnAssign) and statement.value is not None
-        for call in ast.walk(statement.value)
-        if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
-        if ast.unparse(call.func).rpartition(".")[2] in _VARYING_CALLS
-    }
+    varying = _find_computed_defaults(cls)
     return [
         dataclasses.replace(field, presence=Presence.VARYING_DEFAULT)
         if field.name in varying and field.make_default
         else field
         for field in fields
     ]
+
+
+@lru_cache(maxsize=1024)
+def _find_computed_defaults(cls: type) -> frozenset[str]:
+    """Return the fields whose default in the source of a class calls one of `_VARYING_CALLS`.
+
+    The result is cached, because `inspect.getsource` parses the whole file, and every method describes its classes.
+    """
+    try:
+        [definition] = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
+    except (OSError, TypeError, SyntaxError, ValueError):
+        return frozenset()
+    return frozenset(
+        ast.unparse(statement.target)
+        for statement in getattr(definition, "body", ())
+        if isinstance(statement, ast.AnnAssign) and statement.value is not None
+        for call in ast.walk(statement.value)
+        if isinstance(call, ast.Call) and not (ast.unparse(call.func).endswith("time") and call.args)  # `time(9, 30)`
+        if ast.unparse(call.func).rpartition(".")[2] in _VARYING_CALLS
+    )
 
 
 class LayoutBuilder:
