@@ -198,6 +198,8 @@ class SimulatedOperator:
 
     def reserve_replica_set(self, nodes: Collection[int]) -> bool:
         """Return whether a replica set would have a quorum of intact voters. If so, keep it intact until released."""
+        if self.is_recovering:
+            return False  # The nodes that are about to be lost are still intact.
         if not all(self._has_intact_quorum(_restrict(target, nodes), ()) for target in self._possible_targets()):
             return False
         self._requested_sets.append(nodes)

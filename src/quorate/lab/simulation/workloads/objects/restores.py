@@ -79,7 +79,7 @@ class _RestoredCluster:
         self, random: Random, create_service: Callable[[NodeId, StateHashChecker], ShardedService], time_ms: int
     ) -> None:
         self._random = random
-        self._clock_offset_ms = max(time_ms - EPOCH_MS, 0)
+        self._start_time_ms = max(time_ms, EPOCH_MS)
         self._simulation = Simulation(random.getrandbits(64))
         services = [create_service(0, StateHashChecker(self._simulation.stop))]
         self._cluster = SimulatedCluster(self._simulation, ClusterSettings(1, services))
@@ -105,7 +105,9 @@ class _RestoredCluster:
 
     def _start(self) -> None:
         self._cluster.start(0)
-        self._cluster.machine(0).wall_offset_ms = self._clock_offset_ms
+        # Each boot gets a random clock. If it went back, the tasks that were postponed before would wait that long.
+        machine = self._cluster.machine(0)
+        machine.wall_offset_ms += self._start_time_ms + int(self._simulation.now_s * 1000) - machine.wall_ms()
 
     def read_final_logs(self, expected: ObjectsHistory, cells: Sequence[str]) -> dict[str, list[str]]:
         """Return the log of each cell once the scheduled tasks have run. Raises `Violation` if they do not."""
