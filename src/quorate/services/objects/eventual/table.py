@@ -63,7 +63,7 @@ class ObjectTable:
         self.keys: Final = SortedKeys()
         """The objects that exist. A deleted object may still have a row, for its reset tallies or extra context."""
         self.used_bytes = 0
-        """The approximate memory of the rows, which counts toward the quota."""
+        """The approximate memory of the rows that have entries, which counts toward the quota."""
         self.replica_id = ""
         """If this is empty, the next write chooses a new ID."""
         self.last_dot = 0
@@ -219,7 +219,7 @@ class ObjectTable:
         if old == new:
             return
         self.tree.set(key, position, new)
-        self.used_bytes += _row_bytes(key, new) - _row_bytes(key, old)
+        self.used_bytes += _quota_bytes(key, new) - _quota_bytes(key, old)
         existed = old is not None and old != NO_ENTRIES and key not in self._only_reset_keys
         exists = new is not None and new != NO_ENTRIES
         self._only_reset_keys.discard(key)
@@ -317,8 +317,16 @@ def _encode_snapshot(
         yield encode_record(record)
 
 
-def _row_bytes(key: bytes, state: bytes | None) -> int:
-    return 0 if state is None else ROW_OVERHEAD_BYTES + len(key) + len(state)
+def _row_bytes(key: bytes, state: bytes) -> int:
+    return ROW_OVERHEAD_BYTES + len(key) + len(state)
+
+
+def _quota_bytes(key: bytes, state: bytes | None) -> int:
+    """Return a row's share of the quota. An empty row has none, because no request can free it.
+
+    It stays forever if its extra context names dots that were lost with their writer's disk.
+    """
+    return 0 if state is None or state == NO_ENTRIES else _row_bytes(key, state)
 
 
 def _live_bytes(state: bytes) -> int:

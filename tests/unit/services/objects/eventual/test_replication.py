@@ -48,7 +48,7 @@ def test_deletion_keeps_concurrent_increments_and_finally_leaves_no_rows() -> No
     cluster.converge()
     assert cluster.read(2, "ann")["views"] == 1
     cluster.write(2, "ann", "DELETE")
-    cluster.wait_until(lambda: not any(cluster.table(node).used_bytes for node in range(3)))
+    cluster.wait_until(lambda: not any([*cluster.table(node).rows()] for node in range(3)))
 
 
 def test_quorum_read_sees_a_quorum_write_and_an_unreachable_quorum_executes_nothing() -> None:
@@ -198,7 +198,7 @@ def test_owner_removes_its_reset_tally_although_its_id_is_sealed_for_a_part_of_t
     # As if one slot had moved away and back.
     cluster.run(0, _seal(cluster, 0, key_slot("ann") + 1))
     cluster.write(1, "ann", "DELETE")
-    cluster.wait_until(lambda: not cluster.table(2).used_bytes, 10)
+    cluster.wait_until(lambda: not [*cluster.table(2).rows()], 10)
 
 
 async def _seal(cluster: EventualCluster, node: int, slot: int) -> None:

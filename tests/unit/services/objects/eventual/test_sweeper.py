@@ -44,7 +44,7 @@ def test_reset_of_a_wiped_writer_is_discarded_only_after_its_surviving_increment
     cluster.sleep(5)
     assert cluster.table(0).reset_keys, "node 1 has not merged the reset"
     cluster.restart(1)
-    cluster.wait_until(lambda: not any(cluster.table(node).used_bytes for node in range(3)))
+    cluster.wait_until(lambda: not any([*cluster.table(node).rows()] for node in range(3)))
 
 
 def test_reset_that_enlarges_the_state_is_accepted_beyond_the_quota() -> None:
@@ -78,4 +78,25 @@ def test_objects_that_are_written_during_a_backup_free_their_space_after_a_resto
     items = restored.read(0, "ann")["items"]
     assert items and sorted(map(int, items)) == [*range(len(items))]
     restored.write(0, "ann", "DELETE")
-    restored.wait_until(lambda: not restored.table(0).used_bytes, 10)
+    restored.wait_until(lambda: not [*restored.table(0).rows()], 10)
+
+
+def test_deleted_objects_of_a_writer_that_was_wiped_before_a_repair_use_no_quota() -> None:
+    cluster = EventualCluster(quota_bytes=3_000)
+    keys = [f"cart {number}" for number in range(10)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AntiEntropy, "_start_pulls", lambda self: None)
+        patch.setattr(AntiEntropy, "pull", fail_pull)
+        cluster.isolate(2)
+        cluster.write(2, "lost", "add", item="milk")
+        cluster.sleep(0.1)
+        cluster.isolate(2)  # Loses the delta, which leaves a gap in the contexts of the other nodes.
+        cluster.heal()
+        cluster.sleep(3)
+        for key in keys:
+            cluster.write(2, key, "add", item="milk", replicas=Replicas.ALL)
+            cluster.write(2, key, "DELETE", replicas=Replicas.ALL)
+        wipe(cluster, 2)
+    cluster.sleep(3)
+    assert [cluster.table(node).used_bytes for node in range(3)] == [0, 0, 0]
+    cluster.write(0, "ann", "add", item="milk")
