@@ -110,6 +110,7 @@ class Cluster:
         settings: ObjectsConfig | None = None,
         served: Iterable[object] = (Cell, move, roll),
         node_count: int = 3,
+        **cluster_settings: Any,
     ) -> None:
         self.requests: list[OutboundRequest] = []
         self.statuses: list[int | None] = [503, 200]
@@ -128,7 +129,7 @@ class Cluster:
 
         service = replace(service, create_router=with_quota)
         self.simulation = Simulation(seed)
-        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
+        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service], **cluster_settings))
         for node in range(node_count):
             self.boot(node)
         self.simulation.step_while(lambda: self.nodes.leader() is None)

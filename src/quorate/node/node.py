@@ -200,7 +200,9 @@ class Node:
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self._placement = self._build_placement_controller()
-        self._recovery = RecoveryCoordinator(self, self._service_operations.collect_replica_reports)
+        self._recovery = RecoveryCoordinator(
+            self, self._placement.health, self._service_operations.collect_replica_reports
+        )
         self._dispatcher = self._build_dispatcher()
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))

@@ -27,6 +27,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.replication.messages import ReplicaReport, ServiceReport
+from quorate.node.sharding.decisions import NodeHealth
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
 from quorate.services.membership.commands import FenceNodes, FinishRecovery, InvalidChangeError, StartEpoch
@@ -185,9 +186,12 @@ class CoordinatingNode(Protocol):
 class RecoveryCoordinator:
     """Carries out the shard recovery in progress, while this node leads the cluster group."""
 
-    def __init__(self, node: CoordinatingNode, collect_reports: CollectReports) -> None:
+    def __init__(
+        self, node: CoordinatingNode, health: Callable[[], NodeHealth], collect_reports: CollectReports
+    ) -> None:
         self._node = node
         self._store = node.members
+        self._health = health
         self._collect_reports = collect_reports
         self._round: asyncio.Task[None] | None = None
         self._next_round_ms = 0
@@ -228,7 +232,8 @@ class RecoveryCoordinator:
         store, by_shard = self._store, replica_sets(self._store)
         source = survivors.most_up_to_date()
         if source is None:
-            source = min(store.voters, key=lambda node: (reports.get(node) is None, node not in by_shard[shard].nodes))
+            full, current = self._health().full, by_shard[shard].nodes
+            source = min(store.voters, key=lambda node: (reports.get(node) is None, node in full, node not in current))
         epochs = [replica_set.epoch for replica_set in by_shard.values() if replica_set.epoch is not None]
         replicas = [replica for report in reports.values() if report is not None for replica in report.replicas or ()]
         # A slot move that the survivor has missed may have brought it the revisions of any other shard.

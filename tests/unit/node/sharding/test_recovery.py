@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from collections.abc import Callable, Collection, Sequence
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.invariants.shards import find_leftover
+from quorate.node.config.config import StorageConfig
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.sharding.recovery import RecoveryPlan, Reports, plan_recovery
@@ -46,8 +49,8 @@ def wait_until_placed(cluster: Cluster, replica_count: int = 3) -> None:
     cluster.wait_until(is_placed)
 
 
-def filled_cluster(node_count: int, shard_count: int, replica_count: int = 3) -> Cluster:
-    cluster = sharded_cluster(node_count, shard_count, replica_count)
+def filled_cluster(node_count: int, shard_count: int, replica_count: int = 3, **options: Any) -> Cluster:
+    cluster = sharded_cluster(node_count, shard_count, replica_count, **options)
     wait_until_placed(cluster, replica_count)
     for cell in CELLS:
         assert cluster.add(0, cell, 1).problem is None
@@ -392,3 +395,20 @@ def test_fence_does_not_reduce_a_moving_shard_to_one_replica() -> None:
     store = ClusterStore.deserialize(store_of(cluster).serialize())
     assert store.execute(FenceNodes({node: store.members[node].incarnation for node in lost}, BUMP)).problem is None
     assert {*replica_sets(store)[0].nodes} == {*cluster.routers()}
+
+
+def test_full_disk_of_another_shard_does_not_block_the_recovery() -> None:
+    """That shard must log a `Reconcile`, and its node would otherwise be the first choice for the empty shard."""
+    cluster = filled_cluster(5, 5, 1, storage=StorageConfig(segment_bytes=1 << 17))
+    lost = nodes_of(cluster, 0)
+    node = min({*range(5)} - {*lost})
+    [cell, *_] = cells_of(cluster, next(shard for shard in range(5) if node in nodes_of(cluster, shard)))
+    cluster.nodes.disks[node].capacity_bytes = cluster.nodes.disks[node].used_bytes()
+    for size in itertools.count(20_000):
+        if cluster.run(node, cluster.frontend(node).call(cell, "grow", b'{"bytes": %d}' % size)).problem is not None:
+            break
+    kill(cluster, lost)
+
+    start_recovery(cluster, lost)
+
+    cluster.wait_until(lambda: store_of(cluster).sharding.active_recovery is None, 20)

@@ -242,13 +242,13 @@ class ObjectsStore:
         return time_prefix(self.time_ms + (STRICT_CLOCK_SKEW_MS if self.results.is_half_full() else MAX_CLOCK_SKEW_MS))
 
     def is_cleanup(self, data: bytes) -> bool:
-        """Implement `ShrinkableStore`."""
+        """Implement `ShrinkableStore`. A recovery needs a `Reconcile` from every shard, even from a full one."""
         try:
             command = self._decode(data)
         except msgspec.MsgspecError:
             return False
         if not isinstance(command, Commit):
-            return isinstance(command, Sweep | CancelTask | SetFence)
+            return isinstance(command, Sweep | CancelTask | SetFence | Reconcile)
         only_deletes = bool(command.writes) and all(state is None for _, state in command.writes)
         return only_deletes and not command.tasks and command.attempt is None
 
