@@ -35,7 +35,7 @@ class RecoveryState(msgspec.Struct, frozen=True, array_like=True):
     suspended_release: SlotMove | None = None
     """Likewise, its `Ownership.released`."""
     lost_slots: SlotSpans = ()
-    """The slots that the store was given in this epoch although it did not have their rows."""
+    """The slots that the store was given in its latest recovery although it did not have their rows."""
 
 
 def subtract_slots(slots: Iterable[tuple[int, int]], excluded: Iterable[tuple[int, int]] = ()) -> SlotSpans:

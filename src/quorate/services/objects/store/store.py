@@ -541,7 +541,13 @@ class ObjectsStore:
         """Implement `quorate.services.sharded.ShardStore`."""
         self.prepare_restore(max(first_index - self.revision, 1))
         released = self.recovery.suspended_release or self.ownership.released
-        self.recovery = RecoveryState(first_index, map_version, 0, self.held_slots() if has_data else (), released)
+        self.recovery = msgspec.structs.replace(
+            self.recovery,
+            first_index=first_index,
+            sealed_version=map_version,
+            suspended_slots=self.held_slots() if has_data else (),
+            suspended_release=released,
+        )
         self.ownership = Ownership((), self.ownership.version)
 
     def held_slots(self) -> SlotSpans:
@@ -563,7 +569,9 @@ class ObjectsStore:
         held, released = self.held_slots(), state.suspended_release or self.ownership.released
         is_unrecorded = released is not None and released.version > command.map_version
         frozen = [(released.start, released.end)] if released is not None and is_unrecorded else []
-        lost = subtract_slots([*state.lost_slots, *subtract_slots(slots, [*held, *frozen])])
+        # The map's version reaches that of a `Reconcile` when its recovery finishes, and has reported the lost slots.
+        unreported = state.lost_slots if state.reconciled_version > command.map_version else ()
+        lost = subtract_slots([*unreported, *subtract_slots(slots, [*held, *frozen])])
         self.recovery = RecoveryState(state.first_index, version, version, lost_slots=lost)
         owned = [(start, end, SlotState.OWNED) for start, end in slots]
         # The mover purges a completed move once the map has recorded it. Until then, the target may still be lost.

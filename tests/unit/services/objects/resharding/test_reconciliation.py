@@ -94,3 +94,11 @@ def test_shards_are_reconciled_concurrently_so_that_many_distant_ones_fit_into_a
     shards = Shards(ShardMap({shard: shard + 5 for shard in range(20)}, 1))
     asyncio.run(reconcile_shards(cast(Any, shards), shards.map, [*shards.stores], 3))
     assert shards.max_in_flight == 20
+
+
+def test_lost_slots_are_reported_by_the_recovery_that_lost_them_even_if_it_needs_a_second_epoch() -> None:
+    shards = Shards(ShardMap({0: 5}, 1))
+    assert shards.recover(0, 3, has_data=False).lost_slots == ((0, SLOT_COUNT),)
+    assert shards.recover(0, 5).lost_slots == ((0, SLOT_COUNT),)
+    shards.map = ShardMap({0: 5}, 5)  # The recovery has finished.
+    assert not shards.recover(0, 8).lost_slots
