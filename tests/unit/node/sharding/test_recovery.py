@@ -412,3 +412,35 @@ def test_full_disk_of_another_shard_does_not_block_the_recovery() -> None:
     start_recovery(cluster, lost)
 
     cluster.wait_until(lambda: store_of(cluster).sharding.active_recovery is None, 20)
+
+
+@pytest.mark.parametrize("role", ["leaving", "learner"])
+def test_only_survivor_is_in_the_middle_of_a_replica_move(role: str) -> None:
+    """https://github.com/cockroachdb/cockroach/issues/91271: a pending replica change crashed the recovered node.
+
+    https://github.com/tikv/pd/issues/5044: a recovery did nothing for a region whose only survivor was a learner.
+    """
+    cluster = filled_cluster(7, 1)
+    voters, node = nodes_of(cluster, 0), cluster.nodes.leader(0)
+    assert node is not None
+    source, target = max({*voters} - {cluster.leader_of(0)}), max({*range(7)} - {*voters})
+    survivor = source if role == "leaving" else target
+
+    def is_reached() -> bool:
+        replica = cluster.replicas(0).get(survivor)
+        if replica is None:
+            return False
+        assert isinstance(replica.group, ReplicatedGroup)
+        configuration = replica.group.replica.configuration()
+        if role == "leaving":
+            return configuration.is_joint
+        return len(replica.store.objects) == len(CELLS) and target not in configuration.voters
+
+    move = cluster.nodes.nodes[node].shard_operations.move(0, source, target)
+    cluster.simulation.start(cluster.nodes.machine(node), move, "")
+    cluster.simulation.step_while(lambda: not is_reached())
+    lost = sorted({*voters, target} - {survivor})
+    kill(cluster, lost)
+
+    assert not recover(cluster, lost).lost_slots
+    assert counts(cluster) == [1] * len(CELLS)
