@@ -15,6 +15,7 @@ from quorate.lab.simulation.workloads.eventual.client import run_client
 from quorate.lab.simulation.workloads.eventual.history import EventualHistory
 from quorate.lab.simulation.workloads.eventual.observer import ClusterObserver
 from quorate.lab.simulation.workloads.objects import client as strong
+from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.services.sharded import ShardedService
 
@@ -37,6 +38,7 @@ def _create_scenario(workload: Workload) -> Scenario:
     history, numbers = EventualHistory(workload.coverage), workload.assigned_numbers
     observer = ClusterObserver(workload.world, workload.plan, history)
     workload.checker.create_router = observer.create_router
+    workload.shared[strong.HISTORY_KEY] = ObjectsHistory(workload.world.shards.invariants.losses)
     pause_s = workload.plan.clients / workload.plan.operations_per_s
 
     async def client(world: ClientWorld) -> None:
