@@ -43,8 +43,10 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
         shutil.rmtree(emptied.data)
         cluster.start_node(emptied)
 
-        for command in ("status", "doctor"):
-            assert f"quorate shard recover {' '.join(lost)}" in cluster.command(command).stdout
+        # There is no advice while the cluster group elects a leader.
+        advice = f"quorate shard recover {' '.join(lost)}"
+        eventually(lambda: advice in cluster.command("status").stdout, "the status advises a recovery")
+        eventually(lambda: advice in cluster.command("doctor").stdout, "the doctor advises a recovery")
         plan = succeed(cluster.command("shard", "recover", *lost, "--dry-run"))
         assert "shard 0 has lost its quorum" in plan and "At risk" in plan
         assert "name it too" in fail(cluster.command("shard", "recover", lost[0], "--yes"))

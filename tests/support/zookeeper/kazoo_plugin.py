@@ -2,7 +2,7 @@
 
 kazoo's tests start and stop their servers through the module `kazoo.testing.common`. This plugin replaces that module
 with one that manages Quorate nodes, and translates ZooKeeper's settings. The tests are not changed, and the client
-only in the timing of one error (see `delay_sasl_failure`):
+only in the order of its threads in two places (see the fixtures):
 
     pytest -p tests.support.zookeeper.kazoo_plugin --pyargs kazoo.tests.test_sasl
 """
@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 from kazoo.exceptions import AuthFailedError
 from kazoo.protocol.connection import ConnectionHandler
+from kazoo.protocol.serialization import SetData
 
 from quorate.common.security.ca import CertificateAuthority
 from tests.support.e2e.cluster import Cluster, Node, eventually
@@ -135,6 +136,24 @@ def delay_sasl_failure(monkeypatch: pytest.MonkeyPatch) -> None:
             raise
 
     monkeypatch.setattr(ConnectionHandler, "_authenticate_with_sasl", authenticate_and_wait)
+
+
+@pytest.fixture(autouse=True)
+def drop_connection_before_response(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the race in `test_connection_dropped`, which queues a write and then the loss of the connection.
+
+    The write succeeds if the connection thread reads its response before the test's thread has queued the loss.
+    """
+    send_request = ConnectionHandler._send_request
+
+    def send_with_next_request(handler: ConnectionHandler, *timeouts: float) -> None:
+        send_request(handler, *timeouts)
+        if any(isinstance(pending[0], SetData) for pending in handler.client._pending):
+            eventually(lambda: handler.client._queue, "the test has queued the loss of the connection")
+            send_request(handler, *timeouts)
+
+    if request.node.name == "test_connection_dropped":
+        monkeypatch.setattr(ConnectionHandler, "_send_request", send_with_next_request)
 
 
 replacement = sys.modules["kazoo.testing.common"] = ModuleType("kazoo.testing.common")
