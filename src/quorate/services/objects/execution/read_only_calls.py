@@ -20,7 +20,6 @@ from quorate.services.api import ConsistencyLevel, Group, ReadInfo
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.result import (
-    STRONG_READ,
     ObjectReadOptions,
     RequestResult,
     check_session,
@@ -166,7 +165,8 @@ class ReadOnlyCalls:
             if read_info.level is ConsistencyLevel.STRONG:
                 self._respond(read, wrong_shard(False))
             else:
-                read.read_options = STRONG_READ  # This replica may only be lagging behind the slot's arrival.
+                # This replica may only be lagging behind the slot's arrival.
+                read.read_options = read.read_options.as_strong()
                 self._await_consistency(read)
         elif store.locks.is_write_locked(key) and read.read_options.level is not ConsistencyLevel.EVENTUAL:
             read.on_release = callback = partial(self._on_release, read, read_info)

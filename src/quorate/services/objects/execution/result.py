@@ -41,6 +41,16 @@ class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     level: ConsistencyLevel = ConsistencyLevel.STRONG
     max_age_ms: int = 0
     token: SessionToken = NO_TOKEN
+    was_session: bool = False
+    """Whether a node has raised the level of a session read, which must still fail if the session is lost."""
+
+    @property
+    def is_session(self) -> bool:
+        return self.was_session or self.level is ConsistencyLevel.SESSION
+
+    def as_strong(self) -> ObjectReadOptions:
+        """Return the options with which a node repeats the read after it has met a lagging replica."""
+        return ObjectReadOptions(token=self.token, was_session=True) if self.is_session else STRONG_READ
 
 
 STRONG_READ: Final = ObjectReadOptions()
@@ -70,9 +80,7 @@ def session_token(store: ObjectsStore, group: Group) -> SessionToken:
 
 def check_session(store: ObjectsStore, group: Group, options: ObjectReadOptions) -> RequestResult | None:
     """Return the error for a session read whose token dates from before the recovery of this shard, or None."""
-    if options.level is not ConsistencyLevel.SESSION:
-        return None
-    if not 0 < options.token.index_of(store.shard) < store.recovery.first_index:
+    if not options.is_session or not 0 < options.token.index_of(store.shard) < store.recovery.first_index:
         return None
     message = (
         f"shard {store.shard} was recovered after it had lost its quorum, so writes that this session has seen may be "

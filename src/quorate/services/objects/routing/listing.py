@@ -27,7 +27,6 @@ from quorate.services.api import ConsistencyLevel
 from quorate.services.common.shard_map import ShardId, SlotRange
 from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
-    STRONG_READ,
     KeyPage,
     ObjectReadOptions,
     RequestResult,
@@ -131,7 +130,7 @@ class KeyLister:
                 while 1 in is_missing:
                     if attempt >= 2:
                         # A slot is frozen, the map is stale, or a replica lags behind the arrival of a slot.
-                        request = replace(request, options=STRONG_READ)
+                        request = replace(request, options=request.options.as_strong())
                         self._locator.ask_next_peer(self._locator.owner(is_missing.find(1)))
                         await asyncio.sleep(RETRY_DELAY_S / 2)
                     # A missing slot is either where the map has it, or already at its target.
