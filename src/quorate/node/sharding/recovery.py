@@ -134,6 +134,12 @@ def plan_recovery(store: ClusterStore, reports: Reports, nodes: Collection[NodeI
     for shard, survivors in find_survivors(store, reports, lost).items():
         if survivors.can_elect():
             continue
+        if leaving := store.leaving.keys() & {*survivors.replicas, *survivors.silent}:
+            # The cluster group has dropped that node, or soon will, so it would never learn of the fence.
+            raise InvalidChangeError(
+                f"shard {shard} has no quorum, and node {min(leaving)} cannot supply its replica while it is "
+                "being replaced: cancel that with `quorate member remove` of the new node, or name it too to give it up"
+            )
         if survivors.silent:
             raise SilentSurvivorError(
                 f"shard {shard} has no quorum, and node {survivors.silent[0]} may have its most recent data but does "
@@ -164,7 +170,7 @@ def _find_lost_incarnations(store: ClusterStore, reports: Reports, nodes: Collec
         if member is None:
             if node not in declared_before:
                 raise InvalidChangeError(f"there is no node {node}; the members are {format_ids(sorted(members))}")
-        elif reports.get(node) is None:
+        elif reports.get(node) is None or node in store.leaving:
             if member.incarnation:
                 lost[node] = member.incarnation
         elif not member.auto_promote and node not in store.removed.values():

@@ -20,7 +20,7 @@ from quorate.node.sharding.recovery import RecoveryPlan, Reports, plan_recovery
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.api import ClusterChangeError, ConsistencyLevel
-from quorate.services.membership.commands import FenceNodes
+from quorate.services.membership.commands import Add, BindIncarnation, FenceNodes, InvalidChangeError, Remove, Swap
 from quorate.services.membership.sharding import ShardRecovery, replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.eventual.requests import Replicas
@@ -129,8 +129,11 @@ def test_writes_that_the_survivor_missed_are_lost_and_clients_can_tell() -> None
     assert counts(cluster) == [1] * len(CELLS)
     assert read(cluster, cell).revision > revision
     session = ObjectReadOptions(ConsistencyLevel.SESSION, token=token)
-    listing = cluster.run(survivor, cluster.frontend(survivor).list("cell", read_options=session)).result
-    for result in (read(cluster, cell, session), listing):
+    listings = [
+        cluster.run(survivor, cluster.frontend(survivor).list("cell", read_options=options)).result
+        for options in (session, session.as_strong())  # A node repeats a listing like this while slots are frozen.
+    ]
+    for result in (read(cluster, cell, session), *listings):
         assert result.problem is not None and result.problem.code == "session_lost"
         renewed = ObjectReadOptions(ConsistencyLevel.SESSION, token=token.merge(result.token))
         assert read(cluster, cell, renewed).problem is None
@@ -444,3 +447,23 @@ def test_only_survivor_is_in_the_middle_of_a_replica_move(role: str) -> None:
 
     assert not recover(cluster, lost).lost_slots
     assert counts(cluster) == [1] * len(CELLS)
+
+
+def test_survivor_that_is_being_replaced_is_used_once_the_replacement_is_cancelled() -> None:
+    cluster = filled_cluster(5, 1)
+    survivor, *lost = nodes_of(cluster, 0)
+    store = ClusterStore.deserialize(store_of(cluster).serialize())
+    operations = cluster.nodes.nodes[0]._service_operations
+    reports = cluster.run(0, operations.collect_replica_reports(store.directory.version)) | dict.fromkeys(lost)
+    reports[5] = next(report for node, report in reports.items() if node not in nodes_of(cluster, 0))
+    assert store.execute(Add(0, 5, "10.0.0.6:3181", replaces=survivor)).problem is None
+    assert store.execute(BindIncarnation(5, "new", "10.0.0.6:3181", "")).problem is None
+    for report in filter(None, map(store.progress_report, store.groups)):
+        store.execute(report)
+    assert store.execute(Swap(0, 5)).problem is None
+
+    with pytest.raises(InvalidChangeError, match="being replaced"):
+        plan_recovery(store, reports, lost, BUMP)
+    assert "ALL ITS OBJECTS" in plan_recovery(store, reports, [*lost, survivor], BUMP).lines[0]
+    assert store.execute(Remove(0, 5)).problem is None
+    assert f"replica on node {survivor}" in plan_recovery(store, reports, lost, BUMP).lines[0]

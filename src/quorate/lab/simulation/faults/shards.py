@@ -15,6 +15,7 @@ from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.plan import Injection
 from quorate.node.sharding.operations import ShardOperations
+from quorate.services.api import ClusterChangeError
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import Command, Commit, Prepare, Resolve, Sweep
 
@@ -205,7 +206,13 @@ class _NodeLoss:
         world.simulation.after(RECOVERY_POLL_S, self._poll)
 
     async def _recover(self, nodes: list[int], operations: ShardOperations) -> None:
-        plan = await operations.recover(nodes, REVISION_BUMP)
+        try:
+            plan = await operations.recover(nodes, REVISION_BUMP)
+        except ClusterChangeError as error:
+            latest = self._world.operator.latest_members()
+            if latest is None or "being replaced" not in str(error):
+                raise
+            plan = await operations.recover([*nodes, *latest.leaving], REVISION_BUMP)
         if plan.command is None:
             self._world.simulation.after(0.0, self._wipe_unless_declared_lost)
 
