@@ -92,6 +92,7 @@ from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.quarantine import has_quarantined_member
+from quorate.storage.disk.api import DiskFullError
 
 _log = logging.getLogger(__name__)
 
@@ -538,7 +539,10 @@ class Node:
         await self._admin.stop()
         if self._security.audit is not None:
             await self._security.audit.close()
-        self._wal.close()
+        try:
+            self._wal.close()
+        except DiskFullError:
+            _log.warning("the disk is full, so the last records were not written; none of them had been acknowledged")
 
     async def _transfer_leaderships(self, reason_label: str, reason: str) -> None:
         multi_voter_groups = [group for group in self._groups.values() if len(group.replica.configuration().voters) > 1]

@@ -14,6 +14,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.paxos.ballots import round_of
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols
+from quorate.storage.disk.api import DiskFullError
 from tests.support.marks import integration, soak
 from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
 
@@ -170,3 +171,16 @@ def has_distinct_group_leaders(seed: int) -> bool:
     cluster = ZooKeeperCluster(3, seed)
     leader = cluster.start_all()
     return cluster.wait_for(lambda: cluster.leader(CLUSTER_GROUP)) != leader
+
+
+def test_node_stops_cleanly_although_its_last_records_do_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = ZooKeeperCluster(1)
+    node = cluster.nodes[cluster.start_all()]
+    close = node._wal.close
+
+    def close_on_a_full_disk() -> None:
+        close()
+        raise DiskFullError("no room")
+
+    monkeypatch.setattr(node._wal, "close", close_on_a_full_disk)
+    cluster.run(node.stop())

@@ -461,15 +461,18 @@ class WriteAheadLog:
         opening_block = BlockBuilder()
         for group, retention in self._retention.items():
             opening_block.add(group, retention.opening_records())
-        # Leave room for further blocks. Otherwise, an opening block that fills a segment would make every write rotate.
         opening_bytes = opening_block.size_bytes()
-        needed_bytes = SEGMENT_HEADER_BYTES + opening_bytes + max(block_bytes, opening_bytes // 2)
+        needed_bytes = SEGMENT_HEADER_BYTES + opening_bytes + block_bytes
         if not self.try_allocate():
             raise DiskFullError(
                 f"cannot allocate WAL segment {previous.sequence + 1}: {self._allocation_error}"
             ) from self._allocation_error
         spare = self._spare
         assert spare is not None
+        # Leave room for further blocks if the disk has it. Otherwise, a large opening block makes every write rotate.
+        wanted_bytes = max(needed_bytes, SEGMENT_HEADER_BYTES + opening_bytes + opening_bytes // 2)
+        if 0 < wanted_bytes - spare.size_bytes <= self._disk.free_bytes():
+            needed_bytes = wanted_bytes
         if spare.size_bytes < needed_bytes:
             try:
                 spare.file.allocate(needed_bytes)

@@ -50,9 +50,7 @@ class ShardOperator:
         self.invariants: Final = ShardInvariants(coverage, on_violation)
         self.backups: Final[list[SavedBackup]] = []
         self.invariants.now_s = lambda: cluster.simulation.now_s
-        self.invariants.holders = lambda shard: (
-            operator.latest_directory().replica_sets()[self.groups()[shard]].replica_ids
-        )
+        self.invariants.holders = self._holders
         self._cluster = cluster
         self._operator = operator
         self._groups = groups
@@ -118,6 +116,12 @@ class ShardOperator:
                 on_success()
 
         self._cluster.simulation.start(self._cluster.machine(node), run(), "shard").add_done_callback(self._on_done)
+
+    def _holders(self, shard: ShardId) -> list[int]:
+        """Return the nodes with a replica of a shard, except a replaced one that a recovery was told to give up."""
+        latest = self._operator.latest_members()
+        replica_set = self._operator.latest_directory().replica_sets()[self.groups()[shard]]
+        return [n for n in replica_set.replica_ids if latest is None or n in latest.members or n in latest.leaving]
 
     def save_backup(self, on_success: Callable[[], None]) -> None:
         """Request a backup from a random node, as `quorate snapshot save` does. It may fail."""
