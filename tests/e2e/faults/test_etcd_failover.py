@@ -151,9 +151,8 @@ def test_member_list_has_client_urls_of_all_members(cluster: Cluster) -> None:
     restarted.stop()
     cluster.start_node(restarted)
     restarted_client = clients[cluster.nodes.index(restarted)]
-    assert restarted_client.members() == expected_urls, (
-        "a restarted node must also list the URL of a member that is down"
-    )
+    # This list is not linearizable, so it may be stale while the node replays its log.
+    eventually(lambda: restarted_client.members() == expected_urls, "the node lists the URL of a member that is down")
     down.resume()
     headers = [client.status().header for client in clients]
     assert len({header.cluster_id for header in headers}) == 1

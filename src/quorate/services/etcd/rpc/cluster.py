@@ -44,8 +44,12 @@ class ClusterServer:
 
     async def _list(self, call: AsyncCall, request: pb.MemberListRequest) -> pb.MemberListResponse:
         # The member list of a newly formed cluster is still empty.
-        if (request.linearizable or not self._cluster.members()) and not await self._cluster.sync_members():
-            raise RpcError.from_etcd_error(EtcdError.TIMEOUT)
+        if request.linearizable or not self._cluster.members():
+            if not await self._cluster.sync_members():
+                raise RpcError.from_etcd_error(EtcdError.TIMEOUT)
+        elif not any(member.name for member in self._cluster.members()):
+            # A node that is replaying its log knows no URLs yet, and a client would replace its endpoints with none.
+            await self._cluster.sync_members()
         return pb.MemberListResponse(header=self._header.message(0), members=self._members.list_members())
 
     async def _add(self, call: AsyncCall, request: pb.MemberAddRequest) -> pb.MemberAddResponse:
