@@ -179,6 +179,21 @@ class ClusterHarness:
     def wait_for(self, condition: Callable[[FrontendCluster], bool], description: str) -> None:
         eventually(lambda: self.run_on_loop(condition, self.cluster), description)
 
+    def advance_clock(self, by_ms: int) -> None:
+        """Move the clock of node 0 forward, and tick its frontend before and after that.
+
+        The frontend measures the age of the last batch from the first tick after it, so that tick must come first.
+        """
+        node = self.cluster.nodes[0]
+        now_ms = node.group.now_ms
+
+        def advance() -> None:
+            node.frontend.tick(now_ms())
+            node.group.now_ms = lambda: now_ms() + by_ms  # type: ignore[method-assign]
+            node.frontend.tick(node.group.now_ms())
+
+        self.run_on_loop(advance)
+
     def channel(self, node: int = 0) -> grpc.Channel:
         if node not in self._channels:
             self._channels[node] = grpc.insecure_channel(f"127.0.0.1:{self.cluster.nodes[node].frontend.port}")

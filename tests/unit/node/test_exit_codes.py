@@ -26,7 +26,6 @@ from quorate.node.membership.peer_admission import SINGLE_NODE_WAIT_MS
 from quorate.node.security.tls_reloader import load_tls_files
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import Identity
-from quorate.storage.disk.api import DiskFullError
 from quorate.storage.wal.log import WriteAheadLog
 from tests.support.programs import require_program
 
@@ -178,14 +177,14 @@ def test_disk_failure_stops_the_node_with_one_log_line(caplog: pytest.LogCapture
 def test_disk_error_during_shutdown_is_logged_in_one_line(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def raise_disk_full(_: WriteAheadLog) -> None:
-        raise DiskFullError("cannot allocate WAL segment 9")
+    def raise_io_error(_: WriteAheadLog) -> None:
+        raise OSError("cannot write WAL segment 9")
 
-    monkeypatch.setattr(WriteAheadLog, "close", raise_disk_full)
+    monkeypatch.setattr(WriteAheadLog, "close", raise_io_error)
     with caplog.at_level(logging.ERROR):
         assert run_node(SimulatedDisk()) == EXIT_FAILED
     (record,) = caplog.records
-    assert "cannot allocate WAL segment 9" in record.getMessage()
+    assert "cannot write WAL segment 9" in record.getMessage()
     assert not record.exc_info
 
 

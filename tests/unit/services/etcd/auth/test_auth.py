@@ -130,10 +130,7 @@ def test_watch_outlives_its_token_but_not_the_password(
     watches = WatchCall(frontends, token=ann.token)
     watches.create(b"a/1")
     if cause == "expiry":
-        group = frontends.cluster.nodes[0].group
-        now_ms = group.now_ms
-        group.now_ms = lambda: now_ms() + 2_000 * OPTIONS.auth_token_ttl_s  # type: ignore[method-assign]
-        wait_some_ticks(frontends)
+        frontends.advance_clock(2_000 * OPTIONS.auth_token_ttl_s)
     else:
         root.call_all(pb.AuthDisableRequest(), pb.AuthEnableRequest())
     assert ann.call(pb.RangeRequest(key=b"a/1")) is EtcdError.INVALID_TOKEN
@@ -225,10 +222,7 @@ def test_a_keep_alive_stream_outlives_its_jwt_but_not_its_user(tmp_path: Path, c
         stream.send(7)
         assert stream.next_response() == (7, 6_000)
 
-        group = frontends.cluster.nodes[0].group
-        now_ms = group.now_ms
-        group.now_ms = lambda: now_ms() + 700_000  # type: ignore[method-assign]
-        wait_some_ticks(frontends)
+        frontends.advance_clock(700_000)
         assert ann.call(pb.RangeRequest(key=b"a/1")) is EtcdError.INVALID_TOKEN
         anonymous.log_in("root", "secret").call_all(pb.AuthRoleAddRequest(name="unrelated"))
         stream.send(7)
@@ -248,15 +242,10 @@ def test_keep_alives_extend_a_simple_token(frontends: ClusterHarness, anonymous:
     root = anonymous.enable_auth()
     root.call_all(pb.LeaseGrantRequest(ID=7, TTL=6_000))
     stream = KeepAliveStream(frontends, token=root.token)
-    wait_some_ticks(frontends)
-    group = frontends.cluster.nodes[0].group
-    now_ms, skipped_ms = group.now_ms, [0]
-    group.now_ms = lambda: now_ms() + skipped_ms[0]  # type: ignore[method-assign]
     for _ in range(2):
         stream.send(7)
         assert stream.next_response() == (7, 6_000)
-        skipped_ms[0] += OPTIONS.auth_token_ttl_s * 1_000 * 2 // 3
-        wait_some_ticks(frontends)
+        frontends.advance_clock(OPTIONS.auth_token_ttl_s * 1_000 * 2 // 3)
     root.call_all(pb.RangeRequest(key=b"a"))
 
 
