@@ -101,6 +101,8 @@ class ReleaseOperator:
         release, is_refused = self._cluster.machine(node).release, router.schemas.is_refused
         if release != self._target or (router.catalogue is None and not is_refused):
             return False
+        if is_refused and router.schemas.describe().is_pending:
+            return False  # Later code was registered before this node's. It hands on requests until it has registered.
         if is_refused != any(change.startswith(REFUSED_CHANGES) for change in release):
             text = f"node {node} has {'refused' if is_refused else 'accepted'} the release with {', '.join(release)}"
             self._world.on_violation(Violation("releases", text))
