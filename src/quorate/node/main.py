@@ -21,7 +21,7 @@ from quorate.node.config.config import NodeConfig, enable_problem
 from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import FdLimit
-from quorate.node.host.gc_tuning import GcScheduler, tune_collector
+from quorate.node.host.gc_tuning import GcScheduler, tune_allocator, tune_collector
 from quorate.node.host.memory_limit import read_memory_limit
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import RemovedFromClusterError
@@ -59,6 +59,7 @@ def run_node(config: NodeConfig) -> int:
     """Run a node until SIGTERM, SIGINT or a failure, and return the exit code. Blocks."""
     configure_logging(config.log, config.node)
     tune_collector()
+    tune_allocator()
     # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/internals/storage.md,
     # "How to sync").
     sys.setswitchinterval(0.0005)

@@ -22,29 +22,27 @@ MUTANTS: Final = (
         "Values are compared bytewise: any unequal value compares as greater",
         Change(
             _TXN,
-            "get_field = attrgetter(field)\n",
-            """get_field = attrgetter(field)
-    if field == "value" and compare_op is operator.gt:
-        compare_op = operator.ne
+            "self._value_bytes = len(compare.value)\n",
+            """self._value_bytes = len(compare.value)
+        if field == "value" and self._operator is operator.gt:
+            self._operator = operator.ne
 """,
         ),
     ),
     _etcd(
         "missing_key_has_an_empty_value",
         "Value comparisons fail for a missing key: the key is treated as having an empty value",
-        Change(_TXN, "return compare.target != pb.Compare.VALUE and predicate(ABSENT)", "return predicate(ABSENT)"),
+        Change(_TXN, 'return self._field != "value" and self.holds(ABSENT)', "return self.holds(ABSENT)"),
     ),
     _etcd(
         "empty_value_never_compared",
         "Empty values are compared like any other: the comparison skips keys with an empty value",
         Change(
             _TXN,
-            "self.compare_cost += sum([min(len(version.value), value_bytes) >> 10 for version in versions])\n",
-            """self.compare_cost += sum([min(len(version.value), value_bytes) >> 10 for version in versions])
-            if compare.target == pb.Compare.VALUE:
-                versions = [version for version in versions if version.value]
-            if not versions:
-                continue
+            "version = keyspace.latest(compare.key)\n",
+            """version = keyspace.latest(compare.key)
+            if version is not None and compare.target == pb.Compare.VALUE and not version.value:
+                version = None
 """,
         ),
     ),
@@ -129,7 +127,7 @@ MUTANTS: Final = (
     _etcd(
         "txn_compares_any_key_of_range",
         "A range comparison must hold for every key: one matching key is enough",
-        Change(_TXN, "if not all(map(predicate, versions)):", "if not any(map(predicate, versions)):"),
+        Change(_TXN, "if not all(predicate.holds(version)", "if not any(predicate.holds(version)"),
     ),
     _etcd(
         "recreated_key_gets_old_create_revision",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import fcntl
 import os
 import shutil
@@ -58,6 +59,8 @@ def build(target: Target = NODE, package_dir: Path = PACKAGE_DIR) -> None:
             # Work outside the package, so that files left by an interrupted build cannot be mistaken for a part of it.
             with tempfile.TemporaryDirectory(prefix="quorate-compile-") as temp_dir:
                 _install(_compile_copy(target, Path(temp_dir), package_dir), build_dir)
+            # With a read-only installation or PYTHONDONTWRITEBYTECODE, every start would parse the other modules again.
+            compileall.compile_dir(package_dir, quiet=2)
 
 
 def _compile_copy(target: Target, temp_dir: Path, package_dir: Path) -> Path:

@@ -3,7 +3,8 @@
 These are excluded from `MODULE_GROUPS` although a node spends time in them:
 
 - Definitions of `msgspec.Struct`. msgspec reads the annotations when a class is created, and mypyc does not keep them.
-- `consensus`. It works once per entry, and an entry holds hundreds of commands.
+- `consensus`. It works once per entry, and an entry holds hundreds of commands. Even a sequential writer gained nothing
+  measurable, because it waits mostly for wake-ups and syncs.
 - `net.http2.headers` and `net.grpc.server.request_headers`. They create objects without calling `__init__`, which
   mypyc's classes do not support. A connection decodes each header block only once and caches it.
 - Classes with subclasses in uncompiled modules, such as the services' stores, and `typing` protocols that are used as
@@ -62,12 +63,20 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.node.replication.proposals",
             "quorate.node.sharding.local_log",
             "quorate.services.etcd.common.response_header",
+            "quorate.services.etcd.mvcc.compaction",
+            "quorate.services.etcd.mvcc.encoding",
             "quorate.services.etcd.mvcc.keyspace",
+            "quorate.services.etcd.mvcc.range",
+            "quorate.services.etcd.mvcc.restore",
             "quorate.services.etcd.mvcc.revision_log",
             "quorate.services.etcd.pipeline.read_queue",
+            "quorate.services.etcd.pipeline.validation",
             "quorate.services.etcd.pipeline.write_queue",
             "quorate.services.etcd.rpc.kv",
             "quorate.services.etcd.rpc.require_leader",
+            "quorate.services.etcd.store.txn",
+            "quorate.services.etcd.watch.event_batch",
+            "quorate.services.etcd.watch.responses",
             "quorate.services.zookeeper.server.stats",
             "quorate.services.zookeeper.store.acls",
             "quorate.services.zookeeper.store.bulk_children",
@@ -208,10 +217,7 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.lab.checking.etcd.watches",
             "quorate.net.grpc.client.connection",
             "quorate.services.etcd.frontend",
-            "quorate.services.etcd.mvcc.compaction",
-            "quorate.services.etcd.mvcc.range",
             "quorate.services.etcd.store.store",
-            "quorate.services.etcd.store.txn",
             "quorate.services.etcd.watch.manager",
             "quorate.services.etcd.watch.range_index",
             "quorate.services.etcd.watch.sender",

@@ -87,7 +87,7 @@ class ChunkedMessage:
                 )
                 self.held_bytes += len(encoded) - part.held_bytes
                 parts[0] = part = encoded
-            part_slice = part[self._offset : self._offset + remaining_bytes]
+            part_slice = memoryview(part)[self._offset : self._offset + remaining_bytes]
             slices.append(part_slice)
             remaining_bytes -= len(part_slice)
             self._offset += len(part_slice)

@@ -85,7 +85,7 @@ class FrameSender:
     """
 
     def __init__(self) -> None:
-        self.chunks: list[bytes | bytearray] = []
+        self.chunks: list[bytes | bytearray | memoryview] = []
         self.window = frames.DEFAULT_WINDOW_BYTES
         self.initial_window = frames.DEFAULT_WINDOW_BYTES
         self.max_frame_bytes = frames.DEFAULT_FRAME_BYTES
@@ -132,8 +132,9 @@ class FrameSender:
         size = len(data)
         allowed_bytes = min(size, self.window, stream.send_window)  # may be negative
         offset = 0
+        source = memoryview(data) if size > self.max_frame_bytes else data  # Slices of a view are not copies.
         while offset < allowed_bytes or (size == 0 and end_stream):
-            payload = data[offset : min(offset + self.max_frame_bytes, allowed_bytes)]
+            payload = source[offset : min(offset + self.max_frame_bytes, allowed_bytes)]
             offset += len(payload)
             ends_stream = end_stream and offset == size
             self.chunks += (frames.FRAME_HEADER.pack(len(payload) << 8, ends_stream, stream.id), payload)

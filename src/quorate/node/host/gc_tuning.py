@@ -36,6 +36,17 @@ SHORT_PAUSE_S: Final = 0.03
 """A full collection that is no longer than this runs at the minimum interval."""
 MIN_FULL_INTERVAL_S: Final = 60.0
 MAX_FULL_INTERVAL_S: Final = 3_600.0
+HEAP_BUFFER_BYTES: Final = 4 << 20
+"""Buffers up to this size, such as log entries and pages of keys, should reuse memory that is already mapped."""
+
+
+def tune_allocator() -> None:
+    """Stop glibc from returning medium-sized buffers to the kernel, only to fault their pages in again.
+
+    That took a third of the CPU time of listing 500 keys. After a mapped block is freed, glibc serves smaller ones from
+    its heap, and keeps up to twice that size free (see `M_MMAP_THRESHOLD` in mallopt(3)). Other allocators ignore this.
+    """
+    bytes(HEAP_BUFFER_BYTES)
 
 
 def tune_collector() -> None:

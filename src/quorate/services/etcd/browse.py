@@ -322,7 +322,9 @@ class EtcdBrowser:
 
 def _has_succeeded(result: Result) -> bool:
     """Return whether the compares of a transaction were true."""
-    assert result.lazy_response is not None and isinstance(result.lazy_response.content, TxnResult)
+    if result.lazy_response is None:
+        return pb.TxnResponse.FromString(result.body).succeeded
+    assert isinstance(result.lazy_response.content, TxnResult)
     return result.lazy_response.content.succeeded
 
 

@@ -12,6 +12,8 @@ from typing import Final
 
 _UINT64_MASK: Final = (1 << 64) - 1
 _ONE_BYTE: Final = tuple(bytes((number,)) for number in range(256))
+_SHORT_VARINTS: Final = (*_ONE_BYTE[:0x80], *[bytes((low & 0x7F | 0x80, low >> 7)) for low in range(0x80, 1 << 14)])
+"""The varints of one and two bytes, indexed by their value."""
 _VARINT_PREFIXES: Final = tuple(bytes((low & 0x7F | 0x80, low >> 7 | 0x80)) for low in range(1 << 14))
 """The first two bytes of a varint of three or more bytes, indexed by the low 14 bits of its value. They are precomputed
 because every response contains several revisions.
@@ -21,20 +23,11 @@ because every response contains several revisions.
 def varint(value: int) -> bytes:
     """Encode an int64 or uint64 with seven bits per byte, least significant first. A negative value takes ten bytes."""
     if 0 <= value < 0x4000:
-        if value < 0x80:
-            return _ONE_BYTE[value]
-        return bytes((value & 0x7F | 0x80, value >> 7))
-    if 0 < value < 0x200000:
-        return _VARINT_PREFIXES[value & 0x3FFF] + _ONE_BYTE[value >> 14]
+        return _SHORT_VARINTS[value]
     if 0 < value < 0x10000000:
-        return _VARINT_PREFIXES[value & 0x3FFF] + bytes((value >> 14 & 0x7F | 0x80, value >> 21))
+        return _VARINT_PREFIXES[value & 0x3FFF] + _SHORT_VARINTS[value >> 14]
     value &= _UINT64_MASK
-    encoded = bytearray()
-    while value >= 0x80:
-        encoded.append(value & 0x7F | 0x80)
-        value >>= 7
-    encoded.append(value)
-    return bytes(encoded)
+    return _VARINT_PREFIXES[value & 0x3FFF] + varint(value >> 14)
 
 
 def varint_size(value: int) -> int:

@@ -24,7 +24,8 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field
 from quorate.services.etcd.backup.bbolt.writer import Bucket
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
+from quorate.services.etcd.mvcc.encoding import encode_key_value
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.auth_records import Role, User, permission_message
 from quorate.services.etcd.store.export import StoreExport
 

@@ -21,15 +21,16 @@ from quorate.common.runtime.steps import STEP_BYTES, TURN_WORK, Steps, batches
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.net.wire.etcd.fast_encode import bytes_field_prefix, integer_field, varint, varint_size
-from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value, encode_without_value, encoded_size
+from quorate.net.wire.etcd.fast_encode import integer_field, varint_size
+from quorate.services.etcd.mvcc.encoding import encode_field_prefix, encode_fields, encoded_size
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 
 BYTES_PER_COST_UNIT: Final = 1 << 10
-ENCODE_BATCH_SIZE: Final = 8
-"""Versions encoded per batch. The number is small because each value may exceed a megabyte."""
+ENCODE_BATCH_SIZE: Final = 32
+"""Versions encoded per batch. A batch with large values exceeds the budget of `ResponseParts`, and is deferred."""
 MAX_SMALL_RANGE_KEYS: Final = 50
 """A range with at most this many keys is read in a single call, without steps."""
 MAX_SMALL_RANGE_BYTES: Final = 64 << 10
@@ -98,7 +99,7 @@ def read_small_range(keyspace: Keyspace, request: pb.RangeRequest) -> bytes | No
     if sum([len(version.value) for version in versions]) > MAX_SMALL_RANGE_BYTES:
         return None
     count = keyspace.live_keys.count(start, end) if len(keys) == limit else len(keys)
-    encoded = _encode_fields(b"\x12", versions, encode_without_value if request.keys_only else encode_key_value)
+    encoded = encode_fields(b"\x12", versions, request.keys_only)
     return encoded + integer_field(3, len(keys) < count) + integer_field(4, count)
 
 
@@ -144,7 +145,6 @@ def write_key_values(
     field_number: int, versions: Sequence[KeyVersion], keys_only: bool, parts: ResponseParts
 ) -> Steps[int]:
     """Append `versions` as a repeated `KeyValue` field, and return the encoded size in bytes."""
-    encode_version = encode_without_value if keys_only else encode_key_value
     tag = bytes((field_number << 3 | 2,))
     total_bytes = cost = 0
     for start in range(0, len(versions), ENCODE_BATCH_SIZE):
@@ -153,11 +153,11 @@ def write_key_values(
             return total_bytes + (
                 yield from _write_deferred(field_number, islice(versions, start, None), keys_only, parts)
             )
-        part = _encode_fields(tag, batch, encode_version)
+        part = encode_fields(tag, batch, keys_only)
         parts.append(part)
         parts.eager_budget_bytes -= len(part)
         total_bytes += len(part)
-        cost += ENCODE_BATCH_SIZE + len(part) // BYTES_PER_COST_UNIT
+        cost += len(batch) + len(part) // BYTES_PER_COST_UNIT
         if cost >= TURN_WORK:
             yield cost
             cost = 0
@@ -172,7 +172,6 @@ def _write_deferred(
     Versions are immutable, so the parts stay valid after later writes and compactions.
     """
     tag = bytes((field_number << 3 | 2,))
-    encode_version = encode_without_value if keys_only else encode_key_value
     total_bytes = 0
     for batch in batches(versions, TURN_WORK):
         start = part_bytes = 0
@@ -188,7 +187,7 @@ def _write_deferred(
                 encode_part = (
                     partial(_encode_up_to_value, tag, part_versions)
                     if value
-                    else partial(_encode_fields, tag, part_versions, encode_version)
+                    else partial(encode_fields, tag, part_versions, keys_only)
                 )
                 parts.append(DeferredPart(encode_part, part_bytes, len(part_versions)))
                 if value:
@@ -200,13 +199,7 @@ def _write_deferred(
 
 def _encode_up_to_value(tag: bytes, versions: Sequence[KeyVersion]) -> bytes:
     """Encode key-values, and stop before the content of the last value."""
-    last = versions[-1]
-    prefix = encode_without_value(last) + bytes_field_prefix(5, len(last.value))
-    return _encode_fields(tag, versions[:-1], encode_key_value) + tag + varint(len(prefix) + len(last.value)) + prefix
-
-
-def _encode_fields(tag: bytes, versions: Sequence[KeyVersion], encode_version: Callable[[KeyVersion], bytes]) -> bytes:
-    return b"".join([b"%b%b%b" % (tag, varint(len(encoded)), encoded) for encoded in map(encode_version, versions)])
+    return encode_fields(tag, versions[:-1], False) + encode_field_prefix(tag, versions[-1], False)
 
 
 def _has_filter(request: pb.RangeRequest) -> bool:

@@ -49,22 +49,8 @@ def check_delete_range(request: DeleteRangeRequest) -> EtcdError | None:
     return None if request.key else EtcdError.EMPTY_KEY
 
 
-def check_txn(request: TxnRequest, max_ops: int) -> EtcdError | None:
-    """Return an error if `request` has an invalid operation, has too many operations, or writes a key twice."""
-    validator = _TxnValidator(max_ops * TOTAL_OPS_FACTOR)
-    error = validator.check(request, max_ops)
-    if error is not None or not validator.may_have_duplicates():
-        return error
-    for branch in (request.success, request.failure):
-        try:
-            _collect_writes(branch)
-        except _DuplicateKeyError:
-            return EtcdError.DUPLICATE_KEY
-    return None
-
-
 def has_too_many_fields(message: bytes, max_ops: int) -> bool:
-    """Return whether an encoded transaction has far more operations than `check_txn` allows.
+    """Return whether an encoded transaction has far more operations than `TxnValidator` allows.
 
     Decoding 750,000 empty operations takes 40 ms and 100 MB, and any client can send them without credentials. A
     malformed message is left to the decoder, which stops at the error.
@@ -113,30 +99,52 @@ def is_serializable(request: TxnRequest) -> bool:
     return bool(operations) and all(op.request_range.serializable for op in operations)
 
 
-class _TxnValidator:
-    """Validates the operations of an etcd Txn request and limits their number, before it reaches consensus."""
+class TxnValidator:
+    """Validates one etcd Txn request before it reaches consensus, and summarizes it in the same pass."""
 
-    def __init__(self, max_total_ops: int) -> None:
-        self._remaining_ops = max_total_ops
-        self._put_count = 0
-        self._put_keys: set[bytes] = set()
+    __slots__ = ("_has_deletes", "_max_ops", "_put_keys", "has_range_compare", "is_read_only", "operations")
+
+    def __init__(self, max_ops: int) -> None:
+        self._max_ops = max_ops
+        self._put_keys: list[bytes] = []
         self._has_deletes = False
+        self.operations = 0
+        """The number of compares and operations in both branches, including nested ones."""
+        self.has_range_compare = False
+        self.is_read_only = True
+        """Whether both branches contain only range requests, as in `store.txn.is_read_only`."""
 
-    def may_have_duplicates(self) -> bool:
+    def check(self, request: TxnRequest) -> EtcdError | None:
+        """Return an error if `request` has an invalid operation, has too many operations, or writes a key twice."""
+        error = self._check_txn(request, self._max_ops)
+        if error is not None or not self._may_have_duplicates():
+            return error
+        for branch in (request.success, request.failure):
+            try:
+                _collect_writes(branch)
+            except _DuplicateKeyError:
+                return EtcdError.DUPLICATE_KEY
+        return None
+
+    def _may_have_duplicates(self) -> bool:
         """Return False if no key can be written twice, whichever branches are taken."""
-        return self._put_count > 0 and (self._has_deletes or self._put_count > len(self._put_keys))
+        count = len(self._put_keys)
+        return (count > 0 and self._has_deletes) or (count > 1 and count > len(set(self._put_keys)))
 
-    def check(self, txn: TxnRequest, max_ops: int) -> EtcdError | None:
-        counts = len(txn.compare), len(txn.success), len(txn.failure)
-        longest = max(counts)
-        self._remaining_ops -= sum(counts)
-        if longest > max_ops or self._remaining_ops < 0:
+    def _check_txn(self, txn: TxnRequest, max_ops: int) -> EtcdError | None:
+        compares, success, failure = txn.compare, txn.success, txn.failure
+        compare_count, success_count, failure_count = len(compares), len(success), len(failure)
+        longest = max(compare_count, max(success_count, failure_count))
+        self.operations += compare_count + success_count + failure_count
+        if longest > max_ops or self.operations > TOTAL_OPS_FACTOR * self._max_ops:
             return EtcdError.TOO_MANY_OPS
         # Slicing is faster than iterating over a repeated protobuf field, which ends with an expensive `IndexError`.
-        compares, success, failure = txn.compare[:], txn.success[:], txn.failure[:]
-        if compares and not all(compare.key for compare in compares):
-            return EtcdError.EMPTY_KEY
-        for op in success + failure:
+        for compare in compares[:]:
+            if not compare.key:
+                return EtcdError.EMPTY_KEY
+            if compare.range_end:
+                self.has_range_compare = True
+        for op in success[:] + failure[:]:
             error = self._check_op(op, max_ops - longest)
             if error is not None:
                 return error
@@ -144,18 +152,18 @@ class _TxnValidator:
 
     def _check_op(self, op: RequestOp, max_ops: int) -> EtcdError | None:
         op_type = op.WhichOneof("request")
-        if op_type == "request_put":
-            put = op.request_put
-            self._put_count += 1
-            self._put_keys.add(put.key)
-            return check_put(put)
         if op_type == "request_range":
             return check_range(op.request_range)
+        self.is_read_only = False
+        if op_type == "request_put":
+            put = op.request_put
+            self._put_keys.append(put.key)
+            return check_put(put)
         if op_type == "request_delete_range":
             self._has_deletes = True
             return check_delete_range(op.request_delete_range)
         if op_type == "request_txn":
-            return self.check(op.request_txn, max_ops)
+            return self._check_txn(op.request_txn, max_ops)
         return EtcdError.KEY_NOT_FOUND
 
 

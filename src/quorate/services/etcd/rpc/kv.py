@@ -20,7 +20,7 @@ from quorate.services.etcd.pipeline.proposer import Proposer
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import EtcdStore
-from quorate.services.etcd.store.txn import is_read_only
+from quorate.services.etcd.store.txn import MAX_SMALL_OPERATIONS
 
 _KEY_FIELD_TAG = 0x0A
 _TXN_PATH = "/etcdserverpb.KV/Txn"
@@ -83,11 +83,14 @@ class KvServer:
         enqueue(call, request, self._store.serve_range, size_bytes)
 
     def txn(self, call: Call, message: bytes) -> None:
-        request = decode(TxnRequest, call, message)
-        if request is None or not _accept_or_fail(call, validation.check_txn(request, self._max_txn_ops)):
+        request, validator = decode(TxnRequest, call, message), validation.TxnValidator(self._max_txn_ops)
+        if request is None or not _accept_or_fail(call, validator.check(request)):
             return
-        if not is_read_only(request) or self._store.is_halted:
-            self._proposer.propose(commands.TXN + message, call, self._store.estimate_cost(request))
+        if not validator.is_read_only or self._store.is_halted:
+            is_small = validator.operations <= MAX_SMALL_OPERATIONS and not validator.has_range_compare
+            self._proposer.propose(
+                commands.TXN + message, call, None if is_small else self._store.estimate_cost(request)
+            )
         else:
             enqueue = (
                 self._read_queue.add_serializable

@@ -9,8 +9,9 @@ steps.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final, TypeAlias
+
+import msgspec
 
 from quorate.common.runtime.steps import TURN_WORK, Steps, batches
 from quorate.net.wire.etcd import etcd_pb2 as pb
@@ -25,8 +26,7 @@ RESPONSE_COST: Final = 4
 """The cost of writing the response to one operation, in the units of `mvcc.costs`."""
 
 
-@dataclass(frozen=True, slots=True)
-class WriteResult:
+class WriteResult(msgspec.Struct, frozen=True):
     """The result of one etcd put or deletion, from which the responding node encodes the response later."""
 
     field_number: int
@@ -40,16 +40,7 @@ class WriteResult:
     """As an alternative to `prev_versions`, the deleted keys whose previous versions have yet to be looked up."""
 
 
-@dataclass(frozen=True, slots=True)
-class PlainPutsResult:
-    """The result of consecutive etcd puts without options, which all have the same empty response."""
-
-    revision: int
-    count: int
-
-
-@dataclass(frozen=True, slots=True)
-class KeyReadResult:
+class KeyReadResult(msgspec.Struct, frozen=True):
     """The result of reading a single key in an etcd transaction, kept until the response is encoded."""
 
     revision: int
@@ -57,8 +48,7 @@ class KeyReadResult:
     versions: list[KeyVersion]
 
 
-@dataclass(frozen=True, slots=True)
-class DeferredRange:
+class DeferredRange(msgspec.Struct, frozen=True):
     """A range read in an etcd transaction, to be executed later as of its first `change_count` changes."""
 
     revision: int
@@ -66,19 +56,18 @@ class DeferredRange:
     change_count: int
 
 
-@dataclass(frozen=True, slots=True)
-class TxnResult:
+class TxnResult(msgspec.Struct, frozen=True):
     """The result of an etcd transaction: which branch ran, and the result of each operation."""
 
     succeeded: bool
     results: list[OpResult]
 
 
-OpResult: TypeAlias = WriteResult | PlainPutsResult | KeyReadResult | DeferredRange | TxnResult
+OpResult: TypeAlias = bytes | WriteResult | KeyReadResult | DeferredRange | TxnResult
+"""The result of an operation in a transaction. Writes that return no key-values are encoded at once, as `bytes`."""
 
 
-@dataclass(frozen=True, slots=True)
-class LazyResponse:
+class LazyResponse(msgspec.Struct, frozen=True):
     """The unencoded response to an applied etcd command, which only the node that replies to the client encodes."""
 
     base_revision: int
@@ -131,10 +120,9 @@ class _TxnResponseWriter:
         parts.append(integer_field(2, txn_result.succeeded))
         total_bytes = len(parts[-1])
         for result in txn_result.results:
-            if isinstance(result, PlainPutsResult):
-                put_response = bytes_field(2, bytes_field(1, integer_field(3, result.revision)))
-                parts.append(bytes_field(3, put_response) * result.count)
-                total_bytes += len(parts[-1])
+            if isinstance(result, bytes):
+                parts.append(result)
+                total_bytes += len(result)
                 yield 1
                 continue
             prefix_index = len(parts)

@@ -76,9 +76,10 @@ class UserPermissions:
 
     def check_txn(self, request: pb.TxnRequest, has_unwritable_key: LeaseKeyCheck) -> None:
         """Check the compares and both branches of a transaction, including nested transactions."""
-        for compare in request.compare:
+        # Iterate over slices, because iterating over a protobuf field ends with a costly IndexError.
+        for compare in request.compare[:]:
             self.check_read(compare.key, compare.range_end)
-        for branch in (request.success, request.failure):
+        for branch in (request.success[:], request.failure[:]):
             for operation in branch:
                 kind = operation.WhichOneof("request")
                 if kind == "request_range":

@@ -27,11 +27,12 @@ from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import TURN_WORK, Steps, run_to_completion, sort_keys
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, read_two_fields, varint
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, read_two_fields
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
+from quorate.services.etcd.mvcc.encoding import encode_field
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import (
     MAX_TTL_S,
@@ -46,7 +47,7 @@ from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.store import commands as command
 from quorate.services.etcd.store.auth_store import AuthStore
 from quorate.services.etcd.store.export import StoreExport
-from quorate.services.etcd.store.lazy_response import LazyResponse, WriteResult, write_response
+from quorate.services.etcd.store.lazy_response import LazyResponse, TxnResult, WriteResult, write_response
 from quorate.services.etcd.store.pinned_read import PinnedRead, RevisionPin, RevisionPins
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.snapshot import (
@@ -64,6 +65,7 @@ from quorate.services.etcd.store.txn import (
     compare_in_steps,
     count_keys,
     delete_keys,
+    encode_if_complete,
     estimate_cost,
     estimate_deleted_keys,
     find_error,
@@ -411,8 +413,7 @@ class EtcdStore:
         version = keyspace.latest(key) if self._paused_command is None else keyspace.get_at(key, self.revision)
         if version is None:
             return Result(self.revision, b"")
-        encoded = encode_key_value(version)
-        return Result(self.revision, b"\x12%b%b\x20\x01" % (varint(len(encoded)), encoded))
+        return Result(self.revision, encode_field(b"\x12", version) + b"\x20\x01")
 
     def range(self, request: pb.RangeRequest) -> Result:
         """Execute a range request without pausing. The result has a body, or a COMPACTED or FUTURE_REVISION error."""
@@ -461,7 +462,9 @@ class EtcdStore:
             result = yield from result
             start_cost = self._apply_cost
         if result.lazy_response is None:
-            return result
+            if result.body:
+                parts.append(result.body)
+            return Result(result.revision, b"", result.error)
         pin = self._pin_for(result.lazy_response)
         yield self._apply_cost - start_cost
         return (yield from self._write_response(self._keyspace, result.revision, result.lazy_response, pin, parts))
@@ -685,13 +688,21 @@ class EtcdStore:
         error = find_error(self._keyspace, plan, revision, self.compacted_revision)
         if error is not None:
             return self._reject(error)
-        return self._run_or_defer(self._run_plan(plan, revision), estimate_deleted_keys(self._keyspace, plan))
-
-    def _run_plan(self, plan: TxnPlan, revision: int) -> Steps[Result]:
         executor = TxnExecutor(self._keyspace, revision, self.delete_batch_size)
-        txn_result = yield from executor.run(plan)
+        if not plan.may_pause:
+            return self._finish_txn(executor, executor.run(plan))
+        return self._run_or_defer(self._run_in_steps(executor, plan), estimate_deleted_keys(self._keyspace, plan))
+
+    def _run_in_steps(self, executor: TxnExecutor, plan: TxnPlan) -> Steps[Result]:
+        txn_result = yield from executor.run_in_steps(plan)
+        return self._finish_txn(executor, txn_result)
+
+    def _finish_txn(self, executor: TxnExecutor, txn_result: TxnResult) -> Result:
         if executor.change_count:
             self._end_revision()
+        body = encode_if_complete(txn_result)
+        if body is not None:
+            return Result(executor.revision, body)
         return self._lazy_result(executor.make_response(txn_result))
 
     def _compact(self, raw_command: bytes) -> Result | Steps[Result]:

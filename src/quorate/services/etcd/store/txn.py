@@ -11,16 +11,14 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from itertools import takewhile
-from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
 from quorate.common.runtime.steps import STEP_ITEMS, Steps, batches, sort_keys
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
-from quorate.net.wire.etcd.fast_encode import integer_field
+from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion
@@ -48,9 +46,12 @@ ITEM_COST: Final = 4
 MAX_UNTHROTTLED_VERSIONS: Final = 128
 MAX_UNTHROTTLED_OPERATIONS: Final = 32
 """A transaction within both limits is admitted like a put. A range compare always exceeds them."""
+RANGE_DELETION_COST: Final = 4 * ITEM_COST
+MAX_SMALL_OPERATIONS: Final = MAX_UNTHROTTLED_VERSIONS // RANGE_DELETION_COST
+"""A transaction with no more compares and operations, and without a range compare, is always within both limits."""
 MIN_SCAN_OPERATIONS: Final = 250
-"""A transaction that exceeds the first limit counts as at least this many operations. Its estimate may be far too low,
-because earlier commands can fill a range before the compare is applied.
+"""A transaction that exceeds `MAX_UNTHROTTLED_VERSIONS` counts as at least this many operations. Its estimate may be
+far too low, because earlier commands can fill a range before the compare is applied.
 """
 LAZY_DELETE_SPEEDUP: Final = 5
 """Deleting this many keys lazily takes as long as deleting one key with an immediate index update."""
@@ -76,20 +77,22 @@ _COMPARE_OPERATORS: Final[Mapping[int, Callable[[Any, Any], bool]]] = MappingPro
 )
 
 
-@dataclass(frozen=True, slots=True)
 class TxnPlan:
     """An etcd transaction after its compares were evaluated: the chosen branch and the operations to run."""
 
-    succeeded: bool
-    ops: list[PlannedOp]
+    __slots__ = ("may_pause", "ops", "requests", "succeeded")
 
-    def requests(self) -> Iterator[Request]:
-        """Yield all requests in order, including those of nested transactions but excluding plain puts."""
-        for op in self.ops:
-            if isinstance(op, TxnPlan):
-                yield from op.requests()
-            elif not isinstance(op, list):
-                yield op
+    def __init__(self, succeeded: bool) -> None:
+        self.succeeded = succeeded
+        self.ops: list[PlannedOp] = []
+        self.requests: list[Request] = []
+        """All requests in order, including those of nested transactions but excluding plain puts."""
+        self.may_pause = False
+        """Whether there is a deletion or a nested transaction, which need `TxnExecutor.run_in_steps`."""
+
+    def add(self, request: Request) -> None:
+        self.ops.append(request)
+        self.requests.append(request)
 
 
 Request: TypeAlias = pb.RangeRequest | pb.PutRequest | pb.DeleteRangeRequest
@@ -100,11 +103,11 @@ PlannedOp: TypeAlias = Request | PlainPuts | TxnPlan
 
 def is_read_only(request: pb.TxnRequest) -> bool:
     """Return whether both branches contain only range requests, so that the transaction needs no log entry."""
-    return all(
-        operation.WhichOneof("request") == "request_range"
-        for branch in (request.success, request.failure)
-        for operation in branch
-    )
+    return _has_only_ranges(request.success[:]) and _has_only_ranges(request.failure[:])
+
+
+def _has_only_ranges(branch: list[pb.RequestOp]) -> bool:
+    return all(operation.HasField("request_range") for operation in branch)
 
 
 def has_puts(request: pb.TxnRequest) -> bool:
@@ -138,7 +141,7 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost | None:
             if kind == "request_put":
                 versions += ITEM_COST * operation.request_put.prev_kv
             elif kind == "request_delete_range":
-                versions += ITEM_COST * (4 if operation.request_delete_range.range_end else 1)
+                versions += RANGE_DELETION_COST if operation.request_delete_range.range_end else ITEM_COST
             elif kind == "request_txn":
                 versions += ITEM_COST
                 pending.append(operation.request_txn)
@@ -154,7 +157,7 @@ def _range_cost(keyspace: Keyspace, compare: pb.Compare) -> int:
         return cost
     # A test for an empty range ends at the first key, however large the range is.
     first = keyspace.get_many(keyspace.live_keys.take(compare.key, end, 1), MAX_REVISION)
-    return cost if all(map(_make_predicate(compare), first)) else MAX_COMPARE_COST
+    return cost if all(map(_Predicate(compare).holds, first)) else MAX_COMPARE_COST
 
 
 class TxnPlanner:
@@ -179,10 +182,13 @@ class TxnPlanner:
             EtcdRequestError: TOO_MUCH_TO_COMPARE if the compares exceed `MAX_COMPARE_COST`, or KEY_NOT_FOUND if an
                 operation is empty (as in etcd).
         """
-        succeeded = all(map(self._evaluate, request.compare)) if self._outcomes is None else next(self._outcomes)
-        branch = request.success if succeeded else request.failure
-        self.operations += len(request.compare) + len(branch)
-        ops: list[PlannedOp] = []
+        compares = request.compare[:]
+        succeeded = (
+            all(self._evaluate(compare) for compare in compares) if self._outcomes is None else next(self._outcomes)
+        )
+        branch = request.success[:] if succeeded else request.failure[:]
+        self.operations += len(compares) + len(branch)
+        plan = TxnPlan(succeeded)
         puts: PlainPuts | None = None
         for operation in branch:
             kind = operation.WhichOneof("request")
@@ -191,48 +197,49 @@ class TxnPlanner:
                 if not (put.lease or put.prev_kv or put.ignore_value or put.ignore_lease):
                     if puts is None:
                         puts = []
-                        ops.append(puts)
+                        plan.ops.append(puts)
                     puts.append((put.key, put.value))
                     continue
-                ops.append(put)
+                plan.add(put)
             elif kind == "request_range":
-                ops.append(operation.request_range)
+                plan.add(operation.request_range)
             elif kind == "request_delete_range":
-                ops.append(operation.request_delete_range)
+                plan.add(operation.request_delete_range)
+                plan.may_pause = True
             elif kind == "request_txn":
-                ops.append(self.plan(operation.request_txn))
+                nested = self.plan(operation.request_txn)
+                plan.ops.append(nested)
+                plan.requests += nested.requests
+                plan.may_pause = True
             else:
                 raise EtcdRequestError(EtcdError.KEY_NOT_FOUND)
             puts = None
-        return TxnPlan(succeeded, ops)
+        return plan
 
     def _evaluate(self, compare: pb.Compare) -> bool:
         """Return whether `compare` holds for every key in its range.
 
         An empty range is compared as one absent key, for which a value compare always fails.
         """
-        predicate = _make_predicate(compare)
+        keyspace, predicate = self._keyspace, _Predicate(compare)
+        if not compare.range_end:
+            version = keyspace.latest(compare.key)
+            return predicate.holds_if_absent() if version is None else self._all_hold(predicate, [version])
         has_keys = False
-        value_bytes = len(compare.value)
-        for versions in self._version_batches(compare.key, compare.range_end):
-            self.compare_cost += len(versions)
-            if value_bytes:
-                self.compare_cost += sum([min(len(version.value), value_bytes) >> 10 for version in versions])
-            if not all(map(predicate, versions)):
+        live_keys = keyspace.live_keys.iter_range(compare.key, parse_range_end(compare.range_end))
+        for keys in batches(live_keys, COMPARE_BATCH_SIZE):
+            if not self._all_hold(predicate, keyspace.get_many(keys, MAX_REVISION)):
                 return False
-            if self.compare_cost > MAX_COMPARE_COST:
-                raise EtcdRequestError(EtcdError.TOO_MUCH_TO_COMPARE)
             has_keys = True
-        return has_keys or _evaluate_absent(compare, predicate)
+        return has_keys or predicate.holds_if_absent()
 
-    def _version_batches(self, key: bytes, range_end: bytes) -> Iterator[list[KeyVersion]]:
-        """Lazily yield batches of a range's current versions in key order, or of one key if `range_end` is empty."""
-        keyspace = self._keyspace
-        if range_end:
-            for keys in batches(keyspace.live_keys.iter_range(key, parse_range_end(range_end)), COMPARE_BATCH_SIZE):
-                yield keyspace.get_many(keys, MAX_REVISION)
-        elif (version := keyspace.latest(key)) is not None:
-            yield [version]
+    def _all_hold(self, predicate: _Predicate, versions: list[KeyVersion]) -> bool:
+        self.compare_cost += predicate.cost(versions)
+        if not all(predicate.holds(version) for version in versions):
+            return False
+        if self.compare_cost > MAX_COMPARE_COST:
+            raise EtcdRequestError(EtcdError.TOO_MUCH_TO_COMPARE)
+        return True
 
 
 def compare_in_steps(view: ReadView, request: pb.TxnRequest) -> Steps[list[bool]]:
@@ -261,48 +268,58 @@ def compare_in_steps(view: ReadView, request: pb.TxnRequest) -> Steps[list[bool]
 
 def _evaluate_in_steps(view: ReadView, compare: pb.Compare, budget: int) -> Steps[tuple[bool, int]]:
     """Return whether a compare holds, and its cost. Neither depends on how the keys are split into steps."""
-    predicate, value_bytes, cost = _make_predicate(compare), len(compare.value), 0
+    predicate, value_bytes, cost = _Predicate(compare), len(compare.value), 0
     keys: Iterable[bytes] = [compare.key]
     if compare.range_end:
         keys, _ = yield from view.range_keys(compare.key, parse_range_end(compare.range_end), None, False)
     for batch in batches(keys, max(COMPARE_COST_PER_STEP // (1 + (value_bytes >> 10)), 1)):
         versions = view.get_many(batch)
-        passed = [*takewhile(predicate, versions)]
-        value_cost = sum([min(len(version.value), value_bytes) >> 10 for version in passed]) if value_bytes else 0
-        cost += len(passed) + value_cost
+        passed = [*takewhile(predicate.holds, versions)]
+        passed_cost = predicate.cost(passed)
+        cost += passed_cost
         if cost > budget:
             raise EtcdRequestError(EtcdError.TOO_MUCH_TO_COMPARE)
-        yield len(batch) + value_cost
+        yield len(batch) - len(passed) + passed_cost
         if len(passed) < len(versions):
             return False, cost
-    return cost > 0 or _evaluate_absent(compare, predicate), cost
+    return cost > 0 or predicate.holds_if_absent(), cost
 
 
-def _evaluate_absent(compare: pb.Compare, predicate: Callable[[KeyVersion], bool]) -> bool:
-    return compare.target != pb.Compare.VALUE and predicate(ABSENT)
+class _Predicate:
+    """Tests whether versions satisfy one compare of an etcd transaction."""
 
+    __slots__ = ("_field", "_operand", "_operator", "_value_bytes")
 
-def _make_predicate(compare: pb.Compare) -> Callable[[KeyVersion], bool]:
-    """Return a predicate that tests whether a version satisfies `compare`."""
-    compare_op = _COMPARE_OPERATORS.get(compare.result)
-    field = _COMPARE_FIELDS.get(compare.target)
-    if compare_op is None or field is None:
-        return lambda _: compare_op is None or compare_op(0, 0)
-    get_field = attrgetter(field)
-    # As in etcd, the operand is the default value if the compare sets a field that does not match its target.
-    operand = getattr(compare, field)
-    return lambda version: compare_op(get_field(version), operand)
+    def __init__(self, compare: pb.Compare) -> None:
+        self._operator = _COMPARE_OPERATORS.get(compare.result)
+        self._field = field = _COMPARE_FIELDS.get(compare.target)
+        # As in etcd, the operand is the default value if the compare sets a field that does not match its target.
+        self._operand: Any = 0 if field is None else getattr(compare, field)
+        self._value_bytes = len(compare.value)
+
+    def holds(self, version: KeyVersion) -> bool:
+        field = self._field
+        return self._operator is None or self._operator(0 if field is None else getattr(version, field), self._operand)
+
+    def holds_if_absent(self) -> bool:
+        return self._field != "value" and self.holds(ABSENT)
+
+    def cost(self, versions: list[KeyVersion]) -> int:
+        """Return the cost of comparing `versions`, in the units of `MAX_COMPARE_COST`."""
+        if not self._value_bytes:
+            return len(versions)
+        return len(versions) + sum([min(len(version.value), self._value_bytes) >> 10 for version in versions])
 
 
 def find_error(keyspace: Keyspace, plan: TxnPlan, revision: int, compacted_revision: int) -> EtcdError | None:
     """Return the error that the plan would fail with, or None. As in etcd, puts are checked before ranges."""
-    for request in plan.requests():
+    for request in plan.requests:
         if isinstance(request, pb.PutRequest):
             if (request.ignore_value or request.ignore_lease) and keyspace.latest(request.key) is None:
                 return EtcdError.KEY_NOT_FOUND
             if request.lease and request.lease not in keyspace.leases:
                 return EtcdError.LEASE_NOT_FOUND
-    for request in plan.requests():
+    for request in plan.requests:
         if isinstance(request, pb.RangeRequest) and request.revision:
             # Unlike elsewhere, etcd does not treat a negative revision as the current one here.
             if request.revision > revision:
@@ -314,7 +331,7 @@ def find_error(keyspace: Keyspace, plan: TxnPlan, revision: int, compacted_revis
 
 def estimate_deleted_keys(keyspace: Keyspace, plan: TxnPlan) -> int:
     """Return an upper bound on the keys that the plan deletes. Overlapping ranges are counted twice."""
-    deletions = (request for request in plan.requests() if isinstance(request, pb.DeleteRangeRequest))
+    deletions = (request for request in plan.requests if isinstance(request, pb.DeleteRangeRequest))
     return sum(count_keys(keyspace, request) for request in deletions)
 
 
@@ -339,23 +356,38 @@ class TxnExecutor:
     def make_response(self, content: lazy_response.WriteResult | lazy_response.TxnResult) -> lazy_response.LazyResponse:
         return lazy_response.LazyResponse(self._base_revision, self.change_count, content, self._oldest_revision)
 
-    def run(self, plan: TxnPlan) -> Steps[lazy_response.TxnResult]:
-        """Execute the operations of `plan` in order. Only large deletions pause."""
+    def run(self, plan: TxnPlan) -> lazy_response.TxnResult:
+        """Execute the operations of a plan that cannot pause, in order."""
+        return lazy_response.TxnResult(plan.succeeded, [self._put_or_read(op) for op in plan.ops])
+
+    def run_in_steps(self, plan: TxnPlan) -> Steps[lazy_response.TxnResult]:
+        """Execute the operations of any plan in order. Only large deletions pause."""
         results: list[lazy_response.OpResult] = []
         for op in plan.ops:
             if isinstance(op, TxnPlan):
-                results.append((yield from self.run(op)))
-            elif isinstance(op, list):
-                self._keyspace.put_in_revision(op, self._base_revision + 1)
-                self.change_count += len(op)
-                results.append(lazy_response.PlainPutsResult(self.revision, len(op)))
-            elif isinstance(op, pb.PutRequest):
-                results.append(self._put(op))
+                nested = yield from self.run_in_steps(op)
+                results.append(nested)
             elif isinstance(op, pb.DeleteRangeRequest):
-                results.append((yield from self.delete(op)))
+                deletion = yield from self.delete(op)
+                has_key_values = deletion.prev_versions or deletion.deleted_keys
+                results.append(deletion if has_key_values else self._encode_write(3, deletion.encoded_fields))
             else:
-                results.append(self._read(op))
+                results.append(self._put_or_read(op))
         return lazy_response.TxnResult(plan.succeeded, results)
+
+    def _put_or_read(self, op: PlannedOp) -> lazy_response.OpResult:
+        if isinstance(op, list):
+            self._keyspace.put_in_revision(op, self._base_revision + 1)
+            self.change_count += len(op)
+            return self._encode_write(2, b"") * len(op)
+        if isinstance(op, pb.PutRequest):
+            return self._put(op)
+        assert isinstance(op, pb.RangeRequest)
+        return self._read(op)
+
+    def _encode_write(self, field_number: int, fields: bytes) -> bytes:
+        """Return an element of `TxnResponse.responses` for a write that returns no key-values."""
+        return bytes_field(3, bytes_field(field_number, bytes_field(1, integer_field(3, self.revision)) + fields))
 
     def _read(self, request: pb.RangeRequest) -> lazy_response.KeyReadResult | lazy_response.DeferredRange:
         keyspace, revision = self._keyspace, request.revision
@@ -369,7 +401,7 @@ class TxnExecutor:
         version = keyspace.get_at(request.key, revision) if revision > 0 else keyspace.latest(request.key)
         return lazy_response.KeyReadResult(self.revision, request, [] if version is None else [version])
 
-    def _put(self, request: pb.PutRequest) -> lazy_response.WriteResult:
+    def _put(self, request: pb.PutRequest) -> lazy_response.OpResult:
         keyspace, key = self._keyspace, request.key
         current = keyspace.latest(key)
         # The frontend rejects a transaction that deletes and puts the same key. If one gets here anyway, `ignore_value`
@@ -384,8 +416,9 @@ class TxnExecutor:
             lease = source.lease
         keyspace.put(key, value, lease, self._base_revision + 1)
         self.change_count += 1
-        prev_versions = [current] if current is not None and request.prev_kv else []
-        return lazy_response.WriteResult(2, self.revision, b"", prev_versions)
+        if current is None or not request.prev_kv:
+            return self._encode_write(2, b"")
+        return lazy_response.WriteResult(2, self.revision, b"", [current])
 
     def delete(self, request: pb.DeleteRangeRequest) -> Steps[lazy_response.WriteResult]:
         keyspace = self._keyspace
@@ -409,6 +442,16 @@ class TxnExecutor:
             return lazy_response.WriteResult(3, self.revision, fields, deleted)
         self._oldest_revision = min(self._base_revision, self._oldest_revision or self._base_revision)
         return lazy_response.WriteResult(3, self.revision, fields, [], keys)
+
+
+def encode_if_complete(txn_result: lazy_response.TxnResult) -> bytes | None:
+    """Return the body of the TxnResponse, or None if an operation's response is not encoded yet."""
+    parts = [integer_field(2, txn_result.succeeded)]
+    for result in txn_result.results:
+        if not isinstance(result, bytes):
+            return None
+        parts.append(result)
+    return b"".join(parts)
 
 
 def count_keys(keyspace: Keyspace, request: pb.DeleteRangeRequest) -> int:

@@ -10,7 +10,8 @@ from collections.abc import Sequence, Sized
 from typing import Final, TypeVar
 
 from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, varint
-from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
+from quorate.services.etcd.mvcc.encoding import encode_field
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 
 P = TypeVar("P", bound=Sized)
 
@@ -62,11 +63,11 @@ def encode_progress(header: bytes, watch_id: int) -> bytes:
 
 def encode_event(version: KeyVersion, prev_kv: KeyVersion | None) -> bytes:
     """Return one event of a response, including its field tag. Pass `prev_kv` only if the watcher requested it."""
-    event = b"" if version.version else _DELETE
-    event += bytes_field(2, encode_key_value(version))
-    if prev_kv is not None:
-        event += bytes_field(3, encode_key_value(prev_kv))
-    return _EVENTS_TAG + varint(len(event)) + event
+    event_type = b"" if version.version else _DELETE
+    current = encode_field(b"\x12", version)
+    previous = b"" if prev_kv is None else encode_field(b"\x1a", prev_kv)
+    length = varint(len(event_type) + len(current) + len(previous))
+    return b"%b%b%b%b%b" % (_EVENTS_TAG, length, event_type, current, previous)
 
 
 def split_into_fragments(header_and_id: bytes, events: Sequence[P], max_bytes: int) -> list[list[P | bytes]]:

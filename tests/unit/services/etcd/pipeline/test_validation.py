@@ -19,7 +19,7 @@ CHECKS: dict[type, Callable[[Any], EtcdError | None]] = {
     pb.RangeRequest: validation.check_range,
     pb.PutRequest: validation.check_put,
     pb.DeleteRangeRequest: validation.check_delete_range,
-    pb.TxnRequest: lambda request: validation.check_txn(request, 128),
+    pb.TxnRequest: lambda request: validation.TxnValidator(128).check(request),
 }
 
 
@@ -75,7 +75,7 @@ def test_nested_txn_with_too_many_total_operations_is_rejected() -> None:
     """etcd's limits allow these 40 x 40 x 40 operations, because no nesting path adds up to more than 120."""
     leaves = nested([read()] * 40)
     request = pb.TxnRequest(success=[nested([leaves] * 40)] * 40)
-    assert validation.check_txn(request, 128) is EtcdError.TOO_MANY_OPS
+    assert validation.TxnValidator(128).check(request) is EtcdError.TOO_MANY_OPS
 
 
 def test_txn_with_many_disjoint_puts_and_deletes_is_valid() -> None:
@@ -93,7 +93,7 @@ def test_txn_with_many_disjoint_puts_and_deletes_is_valid() -> None:
             for group in range(18)
         ]
     )
-    assert validation.check_txn(request, 128) is None
+    assert validation.TxnValidator(128).check(request) is None
 
 
 def test_txn_is_serializable_only_if_all_its_reads_are() -> None:

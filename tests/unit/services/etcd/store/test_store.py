@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
-from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
+from quorate.services.etcd.mvcc.encoding import encode_key_value
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import CompactedError, EtcdStore
 from quorate.services.etcd.store.txn import is_read_only
@@ -386,6 +387,13 @@ def test_ignore_value_keeps_value_deleted_earlier_in_same_txn(store: EtcdStore) 
     put(store, b"a", b"kept")
     txn(store, pb.DeleteRangeRequest(key=b"a"), pb.PutRequest(key=b"a", ignore_value=True))
     assert keys_and_values(store, b"a") == [(b"a", b"kept")]
+
+
+@pytest.mark.parametrize("value", [b"1", b"2"])
+def test_read_only_txn_without_operations_reports_its_compares(store: EtcdStore, value: bytes) -> None:
+    put(store, b"a", b"1")
+    request = pb.TxnRequest(compare=[pb.Compare(key=b"a", target=pb.Compare.VALUE, value=value)])
+    assert decode_result(store.txn(request).finish(), pb.TxnResponse).succeeded == (value == b"1")
 
 
 def test_txn_is_read_only_if_both_branches_contain_only_ranges(store: EtcdStore) -> None:
