@@ -66,6 +66,9 @@ class FakeGroupBase:
     def format(self) -> int:
         return NEWEST
 
+    def expedite_commit_notifications(self) -> None:
+        pass
+
     def transfer_leadership(self, reason: str) -> None:
         raise AssertionError("unexpected call to transfer_leadership()")
 

@@ -487,6 +487,10 @@ class GroupManager:
         _log.warning("shard %d: starting a new epoch at index %d from this node's replica", shard, epoch.first_index)
         group_id, protocol = record.group, resolve_protocol(record.protocol, self._protocols)
         snapshots, group = self._data_dir.snapshots, self._groups.get(group_id)
+        while group is not None and self._node.snapshotter.request_if_evicted(group):
+            if not self._is_following:
+                return
+            await asyncio.sleep(EPOCH_RETRY_DELAY_S)
         log = RecoveredState() if group is None else group.replica.log_after(0)
         await self._stop_replica(group_id)
         hosted = await self._find(record.service)
@@ -741,7 +745,7 @@ class GroupManager:
 
     def _max_log_bytes(self, service: str) -> int:
         """Return the memory that a service's log may take. The log must fit into twice the quota, with the data."""
-        return self._node.quotas.quota_of(service).own_limit_bytes // 8 if service in SERVICES else sys.maxsize
+        return self._node.quotas.quota_of(service).own_limit_bytes // 4 if service in SERVICES else sys.maxsize
 
     def _replica_config(self, record: GroupRecord) -> ReplicaConfig:
         timing, limits = self._node.config.timing, self._node.config.limits
@@ -760,7 +764,7 @@ class GroupManager:
             max_in_flight_bytes=min(in_flight_bytes, limits.max_in_flight_bytes),
             max_message_bytes=limits.max_message_bytes,
             max_uncommitted_bytes=limits.max_uncommitted_bytes,
-            max_log_cache_bytes=min(limits.max_log_cache_bytes, self._max_log_bytes(record.service) // 2),
+            max_log_cache_bytes=min(limits.max_log_cache_bytes, self._max_log_bytes(record.service) // 4),
             group_id=record.group,
         )
 

@@ -843,6 +843,7 @@ class _NodeGroupHost:
         self.have_applied = lambda group_id, index, nodes: node.peer_status.have_applied(
             group_id, index, {*nodes} - disk_tracker.full_peers()
         )
+        self.reported_index = lambda group_id, peer: node.peer_status.reported_index(group_id, peer)
         self.install_snapshot = lambda group_id, index: node.snapshotter.install(group_id, index)
         self.on_leadership_change = monitor.on_leadership_change
         self.transfer_leadership = node.start_leader_transfer

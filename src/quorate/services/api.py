@@ -420,6 +420,13 @@ class Group(Protocol):
         """
         ...
 
+    def expedite_commit_notifications(self) -> None:
+        """On the leader, tell the followers about new commits at once, because their clients may read the results.
+
+        Otherwise, the notification waits for about a millisecond, so that the next entry can carry it.
+        """
+        ...
+
     def send_message(self, node: NodeId, message: bytes) -> None:
         """Send a best-effort message to this service's frontend on another node, or on this one.
 

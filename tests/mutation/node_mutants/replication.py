@@ -113,8 +113,8 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTTER,
-                "index = group.applied_index",
-                "index = group.applied_index - 1",
+                "self.index = group.applied_index",
+                "self.index = group.applied_index - 1",
             ),
         ),
     ),

@@ -189,7 +189,7 @@ def delivered_before_locally_durable(nodes: FakeGroup) -> None:
 def snapshot_of_unapplied_entries(nodes: FakeGroup) -> None:
     nodes.commit(entry(1))
     nodes.save("0", entry(2))
-    nodes.step(0, Compacted(2), Effects())
+    nodes.step(0, Compacted(2, 1), Effects())
 
 
 def compacted_beyond_applied_index(nodes: FakeGroup) -> None:

@@ -208,7 +208,7 @@ class SimCluster:
         server = self.servers[node]
         assert index <= len(server.applied), (index, len(server.applied))
         server.snapshots[index] = tuple(server.applied[:index])
-        self.step(node, Compacted(index))
+        self.step(node, Compacted(index, server.applied[index - 1].term if index else 0))
 
     # --- message and snapshot delivery ---------------------------------------------------
 

@@ -333,7 +333,7 @@ def _next_snapshot_bytes(status: NodeStatus) -> int:
     segment_bytes: int = storage.get("segment_bytes", defaults.segment_bytes)
     snapshot_bytes = sum(group.snapshot_bytes for group in status.groups)
     # What the WAL gains until then can also enlarge the snapshots.
-    return snapshot_bytes + 2 * max(threshold_bytes, snapshot_bytes // 2) + segment_bytes
+    return snapshot_bytes + 2 * max(threshold_bytes, snapshot_bytes) + segment_bytes
 
 
 def _check_free_space(survey: Survey) -> Iterator[Finding]:

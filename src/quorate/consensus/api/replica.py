@@ -111,8 +111,20 @@ class Compacted(msgspec.Struct, frozen=True, gc=False):
     """An event reporting that this node saved a durable snapshot at `index`, so the log can be compacted up to it."""
 
     index: int
+    term: int
+    """The term of the entry at `index`, which may have been evicted while the snapshot was written."""
     cache_sharers: int = 1
     """The number of groups, including this one, that divide `max_log_cache_bytes` among them."""
+
+
+class EvictEntries(msgspec.Struct, frozen=True, gc=False):
+    """An event allowing the replica to drop the entries up to `index` from memory, because all members have them.
+
+    They stay in the WAL. If a new member later needs an evicted entry, the node must answer `SendSnapshot` with a
+    snapshot that reaches at least the index before `Status.first_index`.
+    """
+
+    index: int
 
 
 class SnapshotReceived(msgspec.Struct, frozen=True, gc=False):
@@ -193,6 +205,7 @@ Event: TypeAlias = (
     | ReadIndex
     | Persisted
     | Compacted
+    | EvictEntries
     | SnapshotReceived
     | SnapshotSent
     | PeerDisconnected
@@ -423,7 +436,8 @@ class Replica(Protocol):
     def log_after(self, index: int) -> RecoveredState:
         """Return the entries that follow a committed index, or the latest snapshot if that is newer.
 
-        They need not be committed or durable. `compacted` has the index and term of the entry that precedes them.
+        They need not be committed or durable, and must not have been evicted. `compacted` has the index and term of the
+        entry that precedes them.
         """
         ...
 

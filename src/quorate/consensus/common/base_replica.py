@@ -18,6 +18,7 @@ from quorate.consensus.api.replica import (
     Compacted,
     Effects,
     Event,
+    EvictEntries,
     Leadership,
     NodeId,
     PeerDisconnected,
@@ -173,7 +174,9 @@ class BaseReplica(Generic[StateT]):
         if isinstance(event, ReadIndex):
             self._on_read_index(event.read_id)
         elif isinstance(event, Compacted):
-            state.compact(event.index, event.cache_sharers)
+            state.compact(event.index, event.term, event.cache_sharers)
+        elif isinstance(event, EvictEntries):
+            state.evict(event.index)
         elif isinstance(event, SnapshotReceived):
             self._on_snapshot_received(event)
         elif isinstance(event, SnapshotSent):

@@ -20,7 +20,7 @@ class MemoryLog(Protocol):
     """The interface of the part of a replicated log that is kept in memory."""
 
     base_index: int
-    """The index of the last entry that has been compacted out of memory."""
+    """The index of the last entry that has been compacted or evicted from memory."""
     last_index: int
 
     def term_at(self, index: int) -> int | None: ...

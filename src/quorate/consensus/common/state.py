@@ -164,7 +164,7 @@ class ReplicaState:
 
     # --- Snapshots -----------------------------------------------------------------------
 
-    def compact(self, index: int, cache_sharers: int = 1) -> None:
+    def compact(self, index: int, term: int, cache_sharers: int = 1) -> None:
         """Compact the log after the node saved a snapshot at `index`.
 
         A snapshot older than the latest one is ignored.
@@ -172,12 +172,16 @@ class ReplicaState:
         assert index <= self.delivered_index, (index, self.delivered_index)
         if index <= self.compacted_index:
             return
-        term = self.log.term_at(index)
-        assert term is not None, index
+        assert self.log.term_at(index) in (term, None), (index, term)
         self.compacted_index = index
         configuration = self.config_history.compact(index)
         self.effects.records.append(CompactedThrough(index, term, configuration.encode()))
         self.log.compact(index, self.config.max_log_cache_bytes // cache_sharers)
+
+    def evict(self, index: int) -> None:
+        """Drop the entries up to `index` from memory. Unlike `compact`, this changes nothing on disk."""
+        assert index <= self.delivered_index, (index, self.delivered_index)
+        self.log.compact(index, 0)
 
     def install_snapshot(self, index: int, term: int, configuration: Configuration) -> None:
         """Install a leader's snapshot and its configuration. `index` must be beyond the local commit index."""

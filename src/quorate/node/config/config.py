@@ -153,9 +153,9 @@ class LimitsConfig(ClientLimits):
     shards share this limit.
     """
     max_log_cache_bytes: int = int_setting(32 << 20, 64 << 10, 4 << 30)
-    """The maximum number of bytes of committed log entries that are kept in memory for lagging peers. A peer that falls
-    further behind receives a snapshot instead. It is divided by the number of shards. A service keeps at most a
-    sixteenth of its storage quota.
+    """The maximum number of bytes of applied log entries that are kept in memory for lagging peers. It is divided by
+    the number of shards, and is at most a sixteenth of a service's storage quota. A node also keeps the entries that a
+    peer lacks, until its next snapshot. A peer that falls further behind receives a snapshot instead.
     """
     leader_wait_timeout_ms: int = int_setting(3_000, 0, 60_000)
     """Milliseconds that a write waits for a leader to be elected before it is rejected."""
@@ -168,9 +168,9 @@ class StorageConfig:
     segment_bytes: int = int_setting(16 << 20, 1 << 16, 1 << 30)
     """The size of each preallocated WAL segment file, in bytes. Disk space is reclaimed in whole segments."""
     snapshot_threshold_bytes: int = int_setting(64 << 20, 1 << 17, 64 << 30)
-    """The number of bytes that the WAL may grow by before the next snapshot is taken. A higher value means fewer
-    snapshots, but more disk usage and slower restarts. It must be at least twice `segment_bytes`. A service also takes
-    a snapshot when its log, which is kept in memory, reaches an eighth of its storage quota.
+    """A service takes a snapshot when its log has grown by this many bytes or by the size of its last snapshot,
+    whichever is more, but at the latest at a quarter of its storage quota. A higher value means fewer snapshots, but
+    more disk usage and slower restarts. It must be at least twice `segment_bytes`.
     """
 
 

@@ -147,6 +147,10 @@ class PeerTracker:
         applied_by_node = self._applied_indexes
         return all(applied_by_node[node].get(group_id, 0) >= index for node in nodes if node in applied_by_node)
 
+    def reported_index(self, group_id: int, peer: NodeId) -> int:
+        """See `GroupHost.reported_index`."""
+        return self._applied_indexes.get(peer, {}).get(group_id, 0)
+
     def send_applied_indexes(self, to: NodeId) -> None:
         """See `GroupHost.send_applied_indexes`."""
         self._host.send(

@@ -19,6 +19,7 @@ from quorate.consensus.api.records import Entry, RecoveredState
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Effects,
+    EvictEntries,
     Leadership,
     Message,
     NodeId,
@@ -64,6 +65,10 @@ _log = logging.getLogger(__name__)
 READ_INDEX_RETRY_S = 0.01
 APPLY_BUDGET_S = 0.0005
 """The time to spend applying entries before yielding to the event loop, so that it can serve clients and peers."""
+ENTRY_OVERHEAD_BYTES = 250
+"""The memory of a log entry in addition to its payload."""
+CACHE_SLICES = 8
+"""Applied entries are evicted from memory in portions of this fraction of the log cache."""
 
 
 class ReplicatedGroup:
@@ -115,7 +120,13 @@ class ReplicatedGroup:
         self.bytes_since_snapshot = 0
         """The size of the entries that have been applied since the state in the last snapshot."""
         self.max_log_bytes = sys.maxsize
-        """A snapshot is due once the applied entries of the service's shards need this much memory."""
+        """A snapshot is due once the applied entries of the service's shards would need this much memory."""
+        self._max_cache_bytes = config.max_log_cache_bytes
+        self._applied_bytes = 0
+        """The memory of all entries that have been applied since the start, including evicted ones."""
+        self._cache_marks: deque[tuple[int, int]] = deque()
+        """Earlier values of `applied_index` and `_applied_bytes`, at which the log cache can be cut."""
+        self._next_mark_bytes = 0
         self.snapshot_index = 0
         self.snapshot_bytes = 0
         self.time_ms = 0
@@ -219,7 +230,7 @@ class ReplicatedGroup:
             if self.leadership.leader is not None and not self._host.rejects_writes(self.group_id):
                 deadline_s = loop.time() + timeout_ms / 1000
             await asyncio.sleep(READ_INDEX_RETRY_S)
-        while self.applied_index < self._recovered_applied_index:  # noqa: ASYNC110 - only at start-up
+        while self.is_replaying():  # noqa: ASYNC110 - only at start-up
             await asyncio.sleep(READ_INDEX_RETRY_S)
 
     # --- services.api.Group ------------------------------------------------------------------
@@ -253,6 +264,10 @@ class ReplicatedGroup:
 
     def transfer_leadership(self, reason: str) -> None:
         self._host.transfer_leadership(self.group_id, reason)
+
+    def expedite_commit_notifications(self) -> None:
+        if self.leadership.role is Role.LEADER:
+            self._host.expedite_commit_notifications()
 
     def send_message(self, node: NodeId, message: bytes) -> None:
         if self._host.send(self.group_id, node, ServiceMessage(message)):
@@ -457,6 +472,27 @@ class ReplicatedGroup:
         assert index >= self.snapshot_index, (index, self.snapshot_index)
         self.snapshot_index = index
         self.snapshot_bytes = size_bytes
+        while len(self._cache_marks) > CACHE_SLICES and self._cache_marks[CACHE_SLICES][0] <= index:
+            self._cache_marks.popleft()  # The compaction drops these entries.
+
+    def evict_entries(self) -> None:
+        """Let the replica drop entries that exceed this group's share of the log cache, if all members applied them.
+
+        A follower must wait for the others too. It may become the leader while one of them is behind, and writes would
+        then stop until it had taken and sent a snapshot.
+        """
+        marks, max_bytes = self._cache_marks, self._applied_bytes - self._max_cache_bytes // self.shard_count
+        if not marks or marks[0][1] >= max_bytes:
+            return
+        peers = [node for node in self.replica.configuration().members if node != self.node_id]
+        max_index = min([self.applied_index, *[self._host.reported_index(self.group_id, peer) for peer in peers]])
+        index = 0
+        # Freeing the backlog of a long outage at once would stall the event loop.
+        for _ in range(CACHE_SLICES):
+            if marks and marks[0][0] <= max_index and marks[0][1] < max_bytes:
+                index = marks.popleft()[0]
+        if index:
+            self._host.step(self.group_id, EvictEntries(index))
 
     def on_peer_lost(self, peer: NodeId, direction: Direction) -> None:
         self.proposals.on_peer_lost(peer, direction, self.leadership)
@@ -468,6 +504,10 @@ class ReplicatedGroup:
     def is_installing(self) -> bool:
         """Return whether a snapshot from a peer is about to replace the store."""
         return self._installing_index > 0
+
+    def is_replaying(self) -> bool:
+        """Return whether the store still lacks entries that this node had applied before it restarted."""
+        return self.applied_index < self._recovered_applied_index
 
     def is_mid_entry(self) -> bool:
         """Return whether an entry is partially applied, in which case no snapshot can be taken."""
@@ -534,8 +574,8 @@ class ReplicatedGroup:
                 large_origins = self._apply_lag.before_apply(entry.index, payload.batches)
             for batch in payload.batches:
                 commands, waiters = batch.commands, self.proposals.take_waiters(batch)
-                if batch.origin != self.node_id and self.leadership.role is Role.LEADER:
-                    self._host.expedite_commit_notifications()
+                if batch.origin != self.node_id:
+                    self.expedite_commit_notifications()
                 start = 0
                 while start < len(commands):
                     # If the store raises an exception, the outcome of the commands that it was applying is unknown too.
@@ -551,6 +591,10 @@ class ReplicatedGroup:
                     if start < len(commands):
                         yield
             self.bytes_since_snapshot += len(entry.payload)
+        self._applied_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
+        if self._applied_bytes >= self._next_mark_bytes:
+            self._cache_marks.append((entry.index, self._applied_bytes))
+            self._next_mark_bytes = self._applied_bytes + self._max_cache_bytes // self.shard_count // CACHE_SLICES
         self.applied_index = entry.index
         self.applied_term = entry.term
         if len(entry.payload) >= LARGE_COMMAND_BYTES:

@@ -87,6 +87,10 @@ class GroupHost(Protocol):
         """Return whether all connected `nodes`, except those with a full disk, report that they applied `index`."""
         ...
 
+    def reported_index(self, group_id: int, peer: NodeId) -> int:
+        """Return the applied index that a peer has last reported, or 0 if it is not connected."""
+        ...
+
     def install_snapshot(self, group_id: int, index: int) -> None:
         """Load the snapshot at `index` into the group's store, then call `ReplicatedGroup.on_snapshot_loaded`."""
         ...

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from itertools import chain
 from typing import Any
@@ -27,7 +27,7 @@ from quorate.net.peer.snapshot_transfer import SnapshotOffer, SnapshotTransferEr
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.decode_check import decoding
-from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.group import ENTRY_OVERHEAD_BYTES, ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import SnapshotRequest
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
@@ -39,19 +39,24 @@ from quorate.storage.wal.log import WriteAheadLog
 _log = logging.getLogger(__name__)
 
 SLOW_CHUNK_S = 0.002
-"""After a chunk that took longer than this, the writer sleeps for the same time, because all nodes take their snapshots
-at about the same moment.
+"""After a chunk that took longer than this, the writer sleeps for the same time, so that requests get their share."""
+PACED_LOG_FRACTION = 1 / 8
+"""While clients write, a routine snapshot is spread out so that the log grows by this fraction of its size meanwhile.
+
+At full speed, its syncs and its CPU time halved the throughput of a sequential writer.
 """
+MIN_PACED_BYTES_PER_S = 8 << 20
+PACING_DELAY_S = 0.02
 RETRY_DELAY_MS = 30_000
-FULL_DISK_RETRY_DELAY_MS = 1_000
-"""While writes are rejected, a snapshot is retried after this time plus five times the duration of the last attempt."""
+EARLY_RETRY_DELAY_MS = 1_000
+"""While writes or a peer wait, a snapshot is retried after this time plus five times the last attempt's duration."""
 SPACE_CHECK_INTERVAL_MS = 250
 REQUEST_INTERVAL_MS = 1_000
 """How often a follower without space asks the leaders for snapshots."""
 REFRESH_DELAY_MS = 2_000
 """For such a follower, a leader replaces its snapshot after this time plus ten times the duration of the last one."""
-ENTRY_OVERHEAD_BYTES = 250
-"""The memory of a log entry in addition to its payload."""
+STAGGER_FRACTION = 0.3
+"""The replicas of a group shorten the interval between their snapshots by different amounts, up to this fraction."""
 
 
 class CorruptDataError(Exception):
@@ -85,6 +90,61 @@ class PinnedSnapshot:
         if self._open_chunks is not None:
             self._open_chunks.close()
             self._open_chunks = None
+
+
+class _Pacer:
+    """Compares the progress of one snapshot with the growth of the log since it began."""
+
+    def __init__(
+        self,
+        group: ReplicatedGroup,
+        pinned: PinnedSnapshot,
+        writer: SnapshotWriter,
+        wal: WriteAheadLog,
+        now_ms: Callable[[], int],
+        is_urgent: Callable[[], bool],
+    ) -> None:
+        self._group = group
+        self._pinned = pinned
+        self._writer = writer
+        self._wal = wal
+        self._now_ms = now_ms
+        self._is_urgent = is_urgent
+        self._expected_bytes = max(1, group.snapshot_bytes + pinned.log_bytes)
+        self._start_ms = now_ms()
+        self._start_wal_bytes = wal.size_bytes()
+        self._seen_index = group.applied_index
+
+    def _log_growth_bytes(self) -> int:
+        group, pinned = self._group, self._pinned
+        entry_count = group.applied_index - pinned.index
+        return group.bytes_since_snapshot - pinned.log_bytes + ENTRY_OVERHEAD_BYTES * entry_count
+
+    def _allowed_growth_bytes(self) -> float:
+        progress = min(1.0, self._writer.written_bytes() / self._expected_bytes)
+        return (0.25 + 0.75 * progress) * self._group.max_log_bytes / 4 / self._group.shard_count
+
+    def is_behind(self) -> bool:
+        """Return whether writes must wait for the snapshot.
+
+        Until it is complete, the store keeps each value that a write replaces, and the WAL keeps the write. The log may
+        therefore grow only in step with the snapshot, by a quarter of `max_log_bytes` in all.
+        """
+        return self._log_growth_bytes() > self._allowed_growth_bytes()
+
+    def is_ahead(self) -> bool:
+        """Return whether the snapshot should pause for the clients that have written since the last call."""
+        previous_index, self._seen_index = self._seen_index, self._group.applied_index
+        written_bytes, growth_bytes = self._writer.written_bytes(), self._log_growth_bytes()
+        # The WAL also grows by the writes of other groups, whose snapshots wait for this one.
+        wal_growth_bytes = self._wal.size_bytes() - self._start_wal_bytes - self._wal.segment_bytes
+        return (
+            self._seen_index > previous_index
+            and written_bytes > MIN_PACED_BYTES_PER_S * (1 + (self._now_ms() - self._start_ms) / 1000)
+            and max(growth_bytes, wal_growth_bytes) < PACED_LOG_FRACTION * written_bytes
+            and growth_bytes < self._allowed_growth_bytes() / 2
+            and not self._is_urgent()
+        )
 
 
 class Snapshotter:
@@ -138,8 +198,10 @@ class Snapshotter:
         """The index that the next snapshot must reach, for each group with a pending request, in request order."""
         self._corrupt_indexes: dict[int, int] = {}
         """The index of each group's corrupt or missing snapshot, until a new snapshot replaces it."""
+        self._unsaved_compactions = 0
+        """The number of new snapshots whose compaction the WAL has yet to record. It retains too much until then."""
         self._retry_at_ms = 0
-        self._full_disk_retry_at_ms = 0
+        self._early_retry_at_ms = 0
         self._full_disk_turn = 0
         self._started_ms = 0
         self._next_space_check_ms = 0
@@ -155,16 +217,15 @@ class Snapshotter:
         self.last_error: SnapshotError | None = None
         """The error of the most recent snapshot attempt, if it failed."""
 
-    def tick(self, now_ms: int, candidates: Iterable[ReplicatedGroup]) -> None:
+    def tick(self, now_ms: int, candidates: Collection[ReplicatedGroup]) -> None:
         """Start a snapshot if one has been requested or is due. Only `candidates` are checked for the size of the log.
 
-        A snapshot is due if the group's current one is corrupt, or if its log has grown by `threshold_bytes` or by half
-        the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
-        volume, and the log that a restart must replay proportional to the snapshot. A snapshot is also due for a group
-        that keeps the WAL from being truncated, if the WAL is oversized or the disk is nearly full. If that group has
-        nothing to snapshot, its uncommitted entries are rewritten instead. Only a snapshot frees the log's memory, so
-        one is due at `max_log_bytes` too. A service's shards divide both limits among them.
+        A snapshot is due if the group's current one is corrupt, if its log is long (see `_is_log_long`), or if it keeps
+        the WAL from being truncated (see `_release_wal`).
         """
+        if not (self._is_space_low or self._wal.is_full):  # A peer that needs evicted entries needs a new snapshot.
+            for group in candidates:
+                group.evict_entries()
         if self._snapshot_task is not None:
             return
         if now_ms >= self._next_space_check_ms:
@@ -174,7 +235,7 @@ class Snapshotter:
                 self._request_from_leaders(now_ms)
         is_stuck = self._has_run_out_of_space and self._wal.is_full
         if is_stuck:
-            self._retry_at_ms = min(self._retry_at_ms, self._full_disk_retry_at_ms)
+            self._retry_at_ms = min(self._retry_at_ms, self._early_retry_at_ms)
         if now_ms < self._retry_at_ms or (is_stuck and self._start_in_turn()) or self._start_requested():
             return
         groups = self._groups
@@ -182,17 +243,45 @@ class Snapshotter:
             if self.start(groups[group_id]):
                 return
         for group in candidates:
-            due_bytes = max(self._threshold_bytes // group.shard_count, group.snapshot_bytes // 2)
-            entry_count = group.applied_index - group.snapshot_index
-            memory_bytes = group.bytes_since_snapshot + ENTRY_OVERHEAD_BYTES * entry_count
-            if group.bytes_since_snapshot >= due_bytes or memory_bytes >= group.max_log_bytes // group.shard_count:
-                self.start(group)
+            if self._is_log_long(group) and self.start(group):
                 return
-        if self._wal.size_bytes() > 2 * self._threshold_bytes or self._is_space_low or self._wal.is_full:
-            self._release_segments()  # Entries may have been rewritten since the last tick.
-            pinning_group = self._wal.pinning_group()
-            if pinning_group is not None and pinning_group in groups and not self.start(groups[pinning_group]):
-                self._wal.rewrite_entries(pinning_group)
+        self._release_wal()
+
+    def _is_log_long(self, group: ReplicatedGroup) -> bool:
+        """Return whether the log has grown by `threshold_bytes` or by the size of the last snapshot, whichever is more.
+
+        Snapshots then cost about one byte per byte of the log, at any size of the store, and the log that a restart
+        must replay is proportional to the snapshot. A restart loads that log into memory, and it stays there while a
+        peer is down, so it is also limited to `max_log_bytes`. A service's shards divide both limits among them. Each
+        replica uses slightly different limits, so that they rarely take their snapshots at the same time.
+        """
+        due_bytes = max(self._threshold_bytes // group.shard_count, group.snapshot_bytes)
+        memory_bytes = group.bytes_since_snapshot + ENTRY_OVERHEAD_BYTES * (group.applied_index - group.snapshot_index)
+        progress = max(group.bytes_since_snapshot / due_bytes, memory_bytes * group.shard_count / group.max_log_bytes)
+        return progress >= 1 - STAGGER_FRACTION and progress >= _stagger_factor(group) and not group.is_replaying()
+
+    def _release_wal(self) -> None:
+        """Take a snapshot of the group that retains the oldest WAL segment, if that is worth its cost.
+
+        It is, if the disk is nearly full, or if the WAL is larger than the snapshots of the group's service by
+        `threshold_bytes`. If the group has nothing to snapshot, its uncommitted entries are rewritten instead.
+        """
+        wal, threshold_bytes = self._wal, self._threshold_bytes
+        needs_space = self._is_space_low or wal.is_full
+        if not needs_space and (wal.size_bytes() <= 2 * threshold_bytes or self._unsaved_compactions):
+            return
+        self._release_segments()  # Entries may have been rewritten since the last tick.
+        group_id = wal.pinning_group()
+        if group_id is None or (group := self._groups.get(group_id)) is None:
+            return
+        if not needs_space:
+            cost_bytes = 0 if group.applied_index == group.snapshot_index else group.snapshot_bytes * group.shard_count
+            limit_bytes = threshold_bytes + max(threshold_bytes, cost_bytes * _stagger_factor(group))
+            if wal.retained_bytes() <= limit_bytes or group.is_replaying():
+                return
+        # The entries that follow a snapshot which is being installed will soon be applied, so copying them is a waste.
+        if not self.start(group) and not group.is_installing():
+            wal.rewrite_entries(group_id)
 
     def _start_in_turn(self) -> bool:
         """On a full disk, try to replace each large snapshot in turn. Return False when it is a due snapshot's turn.
@@ -288,6 +377,15 @@ class Snapshotter:
             self._start_requested()
         return [*targets]
 
+    def request_if_evicted(self, group: ReplicatedGroup) -> bool:
+        """Request a snapshot and return True if entries after the group's newest snapshot are no longer in memory."""
+        evicted_index = group.replica.status().first_index - 1
+        if evicted_index <= group.snapshot_index:
+            return False
+        self._requested[group.group_id] = max(evicted_index, self._requested.get(group.group_id, 0))
+        self._retry_at_ms = min(self._retry_at_ms, self._early_retry_at_ms)
+        return True
+
     def _start_requested(self) -> bool:
         for group_id, index in [*self._requested.items()]:
             group = self._groups[group_id]
@@ -376,7 +474,7 @@ class Snapshotter:
             # A failed snapshot costs only WAL space and loses no data, so log the error and retry later.
             now_ms, error = self._host.now_ms(), task.exception()
             self._retry_at_ms = now_ms + RETRY_DELAY_MS
-            self._full_disk_retry_at_ms = now_ms + FULL_DISK_RETRY_DELAY_MS + 5 * (now_ms - self._started_ms)
+            self._early_retry_at_ms = now_ms + EARLY_RETRY_DELAY_MS + 5 * (now_ms - self._started_ms)
             self.last_error = SnapshotError(f"a snapshot could not be taken: {error}")
             if not isinstance(error, DiskFullError):
                 _log.error(
@@ -414,9 +512,10 @@ class Snapshotter:
         group.bytes_since_snapshot -= pinned.log_bytes
         group.on_snapshot_taken(info.index, info.size_bytes)
         self._clear_corruption(info)
-        self._host.step(group.group_id, Compacted(index, group.shard_count))
+        self._host.step(group.group_id, Compacted(index, pinned.term, group.shard_count))
         # Until the WAL has durably recorded the compaction, a restart would still need the previous snapshot.
-        self._host.when_durable(lambda: self._clean_up(group.group_id, index))
+        self._unsaved_compactions += 1
+        self._host.when_durable(lambda: self._on_compaction_saved(group.group_id, index))
         _log.info(
             "group %d: took a snapshot at index %d, %d bytes, in %.1f s",
             group.group_id,
@@ -428,20 +527,11 @@ class Snapshotter:
 
     async def _write_file(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
         writer = self._snapshots.create(group.group_id, pinned.index, pinned.term, group.service_name)
-        expected_bytes = max(1, group.snapshot_bytes + pinned.log_bytes)
-
-        def is_behind() -> bool:
-            # Until the snapshot is complete, each write stays in the log, and so does the value that it replaces in the
-            # store. The log may therefore grow only in step with the snapshot, by half of `max_log_bytes` in all.
-            entry_count = group.applied_index - pinned.index
-            growth_bytes = group.bytes_since_snapshot - pinned.log_bytes + ENTRY_OVERHEAD_BYTES * entry_count
-            progress = min(1.0, writer.written_bytes() / expected_bytes)
-            return growth_bytes > (0.25 + 0.75 * progress) * group.max_log_bytes / 2 / group.shard_count
-
-        group.proposals.is_snapshot_behind = is_behind
+        pacer = _Pacer(group, pinned, writer, self._wal, self._host.now_ms, self._is_snapshot_urgent)
+        group.proposals.is_snapshot_behind = pacer.is_behind
         try:
             await writer.write(msgspec.msgpack.encode(pinned.header))
-            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler, is_behind)
+            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler, pacer)
             pinned.close()
             return await writer.finish()
         except BaseException:
@@ -450,11 +540,20 @@ class Snapshotter:
         finally:
             group.proposals.is_snapshot_behind = None
 
+    def _is_snapshot_urgent(self) -> bool:
+        """Return whether a peer, an operator or the disk is waiting for the current snapshot, or for the next one."""
+        needs_space = self._is_space_low or self._wal.is_full
+        return needs_space or bool(self._requested or self._reserved or self._corrupt_indexes)
+
     def _clear_corruption(self, info: SnapshotInfo) -> None:
         """Clear the group's corruption marker if the new snapshot supersedes the corrupt one."""
         corrupt_index = self._corrupt_indexes.get(info.group)
         if corrupt_index is not None and info.index >= corrupt_index:
             del self._corrupt_indexes[info.group]
+
+    def _on_compaction_saved(self, group_id: int, index: int) -> None:
+        self._unsaved_compactions -= 1
+        self._clean_up(group_id, index)
 
     def _clean_up(self, group_id: int, index: int) -> None:
         try:
@@ -622,6 +721,10 @@ class Snapshotter:
         group = self._groups.get(group_id)
         if group is None:
             return
+        if self.request_if_evicted(group):
+            # The log could not continue from the present snapshot. The replica asks again after an election timeout.
+            self._host.step(group_id, SnapshotSent(request.to, None))
+            return
         sent_index: int | None = None
         info = self.newest(group_id)
         transfer = Counter([(group_id, request.to)])
@@ -672,6 +775,12 @@ class Snapshotter:
                 self._snapshots.remove_all(group_id)
 
 
+def _stagger_factor(group: ReplicatedGroup) -> float:
+    """Return the fraction of the usual interval between snapshots that this node's replica waits."""
+    members = group.replica.configuration().members
+    return 1 - STAGGER_FRACTION * sum(member < group.node_id for member in members) / max(1, len(members))
+
+
 def _estimate_snapshot_bytes(group: ReplicatedGroup) -> int:
     """Return the size that the group's next snapshot would have if every write since the last one had added data."""
     return group.snapshot_bytes + group.bytes_since_snapshot
@@ -693,15 +802,17 @@ async def write_chunks(
     chunks: Iterable[bytes],
     clock: Callable[[], float],
     scheduler: Scheduler,
-    is_behind: Callable[[], bool] = lambda: False,
+    pacer: _Pacer | None = None,
 ) -> None:
-    """Produce and write chunks at background priority, and without pauses while `is_behind`. Raises `OSError`."""
+    """Produce and write chunks at background priority, as fast as `pacer` demands. Raises `OSError`."""
     chunk_start_s = clock()
     for chunk in chunks:
         await writer.write(chunk)
         elapsed_s = clock() - chunk_start_s
-        if elapsed_s > SLOW_CHUNK_S and not is_behind():
+        if elapsed_s > SLOW_CHUNK_S and not (pacer is not None and pacer.is_behind()):
             await asyncio.sleep(elapsed_s)
+        while pacer is not None and pacer.is_ahead():  # noqa: ASYNC110 - it depends on the time
+            await asyncio.sleep(PACING_DELAY_S)
         await scheduler.turn(Priority.BACKGROUND)
         chunk_start_s = clock()
 

@@ -31,7 +31,7 @@ from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshotter import (
-    FULL_DISK_RETRY_DELAY_MS,
+    EARLY_RETRY_DELAY_MS,
     RETRY_DELAY_MS,
     CorruptDataError,
     find_snapshot,
@@ -302,7 +302,7 @@ class HostedLocalLog:
 
     def _on_snapshot_done(self, task: asyncio.Task[None]) -> None:
         self._snapshot_task, now_ms = None, self._storage.host.now_ms()
-        self._full_disk_retry_at_ms = now_ms + FULL_DISK_RETRY_DELAY_MS + 5 * (now_ms - self._snapshot_started_ms)
+        self._full_disk_retry_at_ms = now_ms + EARLY_RETRY_DELAY_MS + 5 * (now_ms - self._snapshot_started_ms)
         if not task.cancelled() and (error := task.exception()) is not None:
             # A failed snapshot costs only WAL space and loses no data.
             is_repeated, self._retry_at_ms = now_ms < self._retry_at_ms, now_ms + RETRY_DELAY_MS

@@ -218,6 +218,9 @@ class ZooKeeperFrontend:
             if scheduler.store_waiters:
                 scheduler.resume_store_waiters()
             return
+        if self.sessions.has_sessions_elsewhere():
+            # Programs rely on a write being visible on all servers soon after its reply, although that is not promised.
+            self.context.group.expedite_commit_notifications()
         self.counters.outstanding_commands -= len(waiters)
         pack, add_to_batch = REPLY_FRAME_HEADER.pack, self.counters.add_to_batch
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):

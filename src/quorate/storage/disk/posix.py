@@ -9,6 +9,7 @@ import asyncio
 import errno
 import fcntl
 import os
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -20,6 +21,11 @@ from quorate.storage.disk.api import DiskFullError
 
 LOCK_FILE_NAME = "lock"
 _FD_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE)
+FREE_STEP_BYTES = 16 << 20
+FREE_PAUSE_S = 0.04
+"""A removed file is shortened by `FREE_STEP_BYTES` at a time, with this pause after each step."""
+MIN_FREE_BYTES_FOR_STEPS = 1 << 30
+"""On a fuller disk, the space is needed at once."""
 
 
 class DataDirInUseError(OSError):
@@ -125,6 +131,16 @@ def _run_and_close(operation: Callable[[int], None], fd: int) -> None:
         os.close(fd)
 
 
+def _has_no_other_descriptor(fd: int) -> bool:
+    """Return whether a write lease proves that the file is not open elsewhere, for example to be sent to a peer."""
+    try:
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    except (OSError, AttributeError):
+        return False
+    return True
+
+
 class PosixDisk:
     """A `Disk` that is backed by an exclusively locked directory on the local file system.
 
@@ -141,6 +157,7 @@ class PosixDisk:
         self._lock_fd = _lock_directory(root)
         self._probe_executor = ThreadPoolExecutor(1, "disk-probe")
         """A probe has its own thread, so that waiting behind other work is not mistaken for a hung disk."""
+        self._removal_executor = ThreadPoolExecutor(1, "disk-removal")
 
     def close(self) -> None:
         """Release the lock on the directory. Close all files first, because open files remain usable."""
@@ -148,6 +165,7 @@ class PosixDisk:
             os.close(self._lock_fd)
             self._lock_fd = -1
         self._probe_executor.shutdown(wait=False)
+        self._removal_executor.shutdown(wait=False)
 
     def open(self, path: str, *, create: bool = False) -> PosixFile:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
@@ -182,9 +200,9 @@ class PosixDisk:
         # Freeing the blocks of a 300 MiB file takes 50 ms. While a descriptor is open, `unlink` removes only the name,
         # and the blocks are freed when a worker thread closes the descriptor.
         try:
-            fd = os.open(self._root / path, os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(self._root / path, os.O_RDWR | os.O_CLOEXEC)
         except OSError as error:
-            if error.errno not in _FD_LIMIT_ERRNOS:
+            if error.errno not in (*_FD_LIMIT_ERRNOS, errno.EACCES):
                 raise
             os.unlink(self._root / path)
             return
@@ -192,10 +210,26 @@ class PosixDisk:
             os.unlink(self._root / path)
         finally:
             try:
-                asyncio.get_running_loop().run_in_executor(None, os.close, fd)
+                asyncio.get_running_loop().run_in_executor(
+                    self._removal_executor, _run_and_close, self._free_blocks, fd
+                )
             except RuntimeError:
                 # No event loop is running, or its executor has shut down, so blocking here delays nothing.
                 os.close(fd)
+
+    def _free_blocks(self, fd: int) -> None:
+        """Shorten a large removed file in steps, because the next sync of any file waits for its blocks to be freed."""
+        with suppress(OSError):  # Closing the file frees the rest.
+            status = os.fstat(fd)
+            size_bytes = status.st_size
+            if size_bytes < FREE_STEP_BYTES or status.st_nlink or not _has_no_other_descriptor(fd):
+                return
+            while size_bytes >= FREE_STEP_BYTES and self._lock_fd >= 0:
+                if self.free_bytes() < MIN_FREE_BYTES_FOR_STEPS + size_bytes:
+                    return
+                size_bytes -= FREE_STEP_BYTES
+                os.ftruncate(fd, size_bytes)
+                time.sleep(FREE_PAUSE_S)
 
     def sync_directory(self, path: str) -> None:
         fsync.sync_directory(self._root / path)

@@ -26,7 +26,7 @@ import errno
 from collections.abc import Sequence
 from typing import Final, Self
 
-from quorate.consensus.api.records import SaveEntry, TruncateFrom
+from quorate.consensus.api.records import TruncateFrom
 from quorate.storage.disk.api import Disk, DiskFullError, File
 from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.format import (
@@ -48,6 +48,8 @@ from quorate.storage.wal.segments import SegmentInfo, segment_path
 
 DEFAULT_SEGMENT_BYTES: Final = 16 << 20
 _ZEROS_AHEAD: Final = bytes(256 << 10)
+_MAX_BYTES_FOR_ZEROS: Final = len(_ZEROS_AHEAD) // 8
+"""A larger block is not followed by zeros. They would double the bytes written, and save only a few journal commits."""
 _FD_LIMIT_ERRNOS: Final = (errno.EMFILE, errno.ENFILE)
 """Running out of file descriptors depends on the number of client connections. It is temporary, and does not put the
 data on disk in doubt.
@@ -327,6 +329,11 @@ class WriteAheadLog:
         open_sizes = [segment.size_bytes for segment in (self._active, self._spare) if segment is not None]
         return sum(self._sealed_sizes.values()) + sum(open_sizes)
 
+    def retained_bytes(self) -> int:
+        """Like `size_bytes`, but without the segments that have been released and are about to be deleted."""
+        released = [size_bytes for sequence, size_bytes in self._sealed_sizes.items() if sequence < self._oldest_needed]
+        return self.size_bytes() - sum(released)
+
     def segments(self) -> list[SegmentInfo]:
         """Return all segment files, oldest first. The list is empty before `resume`."""
         if self._recovered is not None:
@@ -366,17 +373,17 @@ class WriteAheadLog:
             False if the entries cannot be copied now, or if copying would not free enough space yet.
         """
         retention = self._retention[group]
-        entries = retention.uncompacted_entries()
-        if entries is None or self.is_full or any(other == group for other, _ in self._buffered):
+        size_bytes = retention.rewritable_bytes()
+        if size_bytes is None or self.is_full or any(other == group for other, _ in self._buffered):
             return False
         # Count all groups, so that they cannot take turns at copying their entries forever.
-        pinned = [saved for other in self._retention.values() for saved in other.uncompacted_entries() or ()]
-        if 2 * _payload_bytes(pinned) > sum(self._sealed_sizes.values()):
+        pinned_bytes = sum([other.rewritable_bytes() or 0 for other in self._retention.values()])
+        if 2 * pinned_bytes > sum(self._sealed_sizes.values()):
             return False
         # A block that does not fit on the disk would stay buffered, and block all later writes.
-        if _payload_bytes(entries) > self._disk.free_bytes():
+        if size_bytes > self._disk.free_bytes():
             return False
-        self.append(group, [TruncateFrom(retention.compacted.index + 1), *entries])
+        self.append(group, [TruncateFrom(retention.compacted.index + 1), *retention.unapplied_entries()])
         return True
 
     def release_segments(self) -> int:
@@ -437,7 +444,7 @@ class WriteAheadLog:
         try:
             active.file.write_at(active.end, data)
             active.end += len(data)
-            if active.zeroed_end < active.end < active.size_bytes:
+            if active.zeroed_end < active.end < active.size_bytes and len(data) <= _MAX_BYTES_FOR_ZEROS:
                 self._write_zeros_ahead(active)
         except OSError as error:
             # Even `DiskFullError` is fatal here: the space was reserved, and it is unknown how much was written.
@@ -607,7 +614,3 @@ class WriteAheadLog:
             file.sync()
         finally:
             file.close()
-
-
-def _payload_bytes(entries: Sequence[SaveEntry]) -> int:
-    return sum([len(saved.entry.payload) for saved in entries])

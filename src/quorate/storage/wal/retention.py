@@ -16,7 +16,15 @@ class GroupRetention:
     is compacted. Deleting late is safe, and avoids tracking individual entries.
     """
 
-    __slots__ = ("_max_index_by_segment", "_unapplied", "applied_index", "compacted", "metadata", "state")
+    __slots__ = (
+        "_max_index_by_segment",
+        "_unapplied",
+        "_unapplied_bytes",
+        "applied_index",
+        "compacted",
+        "metadata",
+        "state",
+    )
 
     def __init__(self) -> None:
         self.state: bytes | None = None
@@ -26,13 +34,17 @@ class GroupRetention:
         self._max_index_by_segment: dict[int, int] = {}
         self._unapplied: dict[int, SaveEntry] = {}
         """The entries that are neither applied nor compacted, by index. The replica holds the same objects."""
+        self._unapplied_bytes = 0
 
     def observe(self, record: Record | SaveMetadata | AppliedThrough, sequence: int) -> None:
         """Account for a record that was written to segment `sequence`."""
         if isinstance(record, SaveEntry):
             index = record.entry.index
             if index > self.applied_index and index > self.compacted.index:
+                if index in self._unapplied:
+                    self._unapplied_bytes -= len(self._unapplied[index].entry.payload)
                 self._unapplied[index] = record
+                self._unapplied_bytes += len(record.entry.payload)
             if index > self.compacted.index and index > self._max_index_by_segment.get(sequence, 0):
                 self._max_index_by_segment[sequence] = index
         elif isinstance(record, AppliedThrough):
@@ -45,6 +57,7 @@ class GroupRetention:
             self.metadata = record.data
         elif isinstance(record, TruncateFrom):
             self._unapplied = {index: saved for index, saved in self._unapplied.items() if index < record.index}
+            self._unapplied_bytes = sum([len(saved.entry.payload) for saved in self._unapplied.values()])
             self._keep_uncompacted(
                 {segment: min(max_index, record.index - 1) for segment, max_index in self._max_index_by_segment.items()}
             )
@@ -70,17 +83,19 @@ class GroupRetention:
             records.append(AppliedThrough(self.applied_index))
         return records
 
-    def uncompacted_entries(self) -> list[SaveEntry] | None:
-        """Return all entries that are still needed, in order, or `None` if a snapshot could compact some of them."""
-        if self.applied_index > self.compacted.index:
-            return None
+    def rewritable_bytes(self) -> int | None:
+        """Return the payload size of the entries that are still needed, or `None` if a snapshot could compact some."""
+        return None if self.applied_index > self.compacted.index else self._unapplied_bytes
+
+    def unapplied_entries(self) -> list[SaveEntry]:
+        """Return the entries that are neither applied nor compacted, in order."""
         return [self._unapplied[index] for index in sorted(self._unapplied) if index > self.compacted.index]
 
     def _forget_through(self, last_index: int) -> None:
         # Entries are nearly always in order. One that Paxos wrote late is only forgotten late.
         forgotten = [*takewhile(lambda index: index <= last_index, self._unapplied)]
         for index in forgotten:
-            del self._unapplied[index]
+            self._unapplied_bytes -= len(self._unapplied.pop(index).entry.payload)
 
     def _keep_uncompacted(self, max_index_by_segment: dict[int, int]) -> None:
         self._max_index_by_segment = {

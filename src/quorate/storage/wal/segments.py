@@ -72,7 +72,9 @@ def iter_blocks(data: bytes, sequence: int) -> Iterator[Block | DecodeFailure]:
 
 def nonzero_bytes_after(data: bytes, offset: int) -> int:
     """Return the number of bytes from `offset` through the last nonzero byte."""
-    return len(data[offset:].rstrip(b"\0"))
+    rest = data[offset:]
+    # Most of a segment may be blank. Comparing is many times faster than `rstrip`.
+    return 0 if rest == bytes(len(rest)) else len(rest.rstrip(b"\0"))
 
 
 def is_confirmed_durable(data: bytes, sequence: int, offset: int) -> bool:

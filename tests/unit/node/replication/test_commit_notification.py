@@ -6,6 +6,7 @@ delay.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import traceback
@@ -40,6 +41,27 @@ def test_commit_notification_is_delayed_only_if_no_client_waits_for_it(monkeypat
     assert cluster.run(longest_write_s(leader)) < DELAY_S / 2
     # The followers learn of the last commits even though no further entry follows.
     cluster.wait_for(lambda: len(cluster.store_digests()) == 1 or None, 2 * DELAY_S)
+
+
+def test_commit_notification_is_not_delayed_while_a_follower_has_a_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "COMMIT_NOTIFICATION_DELAY_S", DELAY_S)
+    cluster = ZooKeeperCluster()
+    leader = cluster.start_all()
+
+    async def count_stale_reads() -> int:
+        stale_count = 0
+        async with (
+            ZooKeeperClient([endpoint_of(leader)], cluster.random, timeout_ms=4_000) as writer,
+            ZooKeeperClient([endpoint_of((leader + 1) % 3)], cluster.random, timeout_ms=4_000) as reader,
+        ):
+            await asyncio.sleep(1)
+            for number in range(20):
+                await writer.create(f"/{number}")
+                await asyncio.sleep(DELAY_S / 4)
+                stale_count += await reader.exists(f"/{number}") is None
+        return stale_count
+
+    assert cluster.run(count_stale_reads()) == 0
 
 
 @pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="compiled methods do not appear on the stack")

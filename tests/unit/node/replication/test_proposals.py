@@ -115,6 +115,9 @@ class QueueHarness:
     def send_applied_indexes(self, to: int) -> None:
         raise AssertionError("not used here")
 
+    def reported_index(self, group_id: int, peer: int) -> int:
+        return 0
+
     def have_applied(self, group_id: int, index: int, nodes: Collection[int]) -> bool:
         raise AssertionError("not used here")
 

@@ -202,10 +202,14 @@ def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
     cluster.kill(2)
     cluster.kill(3)
     cluster.call(1, cluster.replica(1, stuck).submit, [uncommitted], [None])
+    wal = cluster.nodes[1]._wal
+    cluster.append(busy, b"first")
+    pinned_sequence = wal.segments()[-1].sequence
     for number in range(100):
         cluster.append(busy, b"%4000d" % number)
-    wal_bytes = cluster.call(1, cluster.nodes[1].status).wal_bytes
-    assert wal_bytes <= 3 * cluster.settings.storage.snapshot_threshold_bytes
+    assert wal.segments()[0].sequence > pinned_sequence
+    busy_bytes = cluster.replica(1, busy).snapshot_bytes
+    assert wal.size_bytes() <= 3 * cluster.settings.storage.snapshot_threshold_bytes + busy_bytes
 
     cluster.kill(1)
     for node in (1, 2):

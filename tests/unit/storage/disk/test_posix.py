@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from quorate.storage.disk import posix
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 from quorate.storage.wal.log import WriteAheadLog
@@ -130,7 +131,7 @@ def test_removing_a_large_file_does_not_wait_for_its_blocks_to_be_freed(
         monkeypatch.setattr(os, "close", recording_close)
         disk.remove("large")
         assert not disk.exists("large")
-        await asyncio.get_running_loop().shutdown_default_executor()
+        disk._removal_executor.shutdown()
         monkeypatch.undo()
         assert len(closing_threads) == 1
         assert closing_threads != [threading.get_ident()]
@@ -149,6 +150,33 @@ def no_free_descriptor() -> Iterator[None]:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.parametrize("other_reference", ["none", "descriptor", "link"])
+def test_removed_file_is_freed_in_steps_only_if_nothing_else_refers_to_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other_reference: str
+) -> None:
+    monkeypatch.setattr(posix, "FREE_STEP_BYTES", 1_000)
+    monkeypatch.setattr(posix, "MIN_FREE_BYTES_FOR_STEPS", 0)
+    sizes: list[int] = []
+    monkeypatch.setattr(os, "ftruncate", lambda _, size: sizes.append(size))
+    (tmp_path / "large").write_bytes(bytes(2_500))
+    disk = PosixDisk(tmp_path)
+    file = disk.open("large")
+    can_detect_descriptors = posix._has_no_other_descriptor(file._fd)
+    if other_reference != "descriptor":
+        file.close()
+    if other_reference == "link":
+        os.link(tmp_path / "large", tmp_path / "link")
+
+    async def remove() -> None:
+        disk.remove("large")
+
+    asyncio.run(remove())
+    disk._removal_executor.shutdown()
+    file.close()
+    disk.close()
+    assert sizes == ([1_500, 500] if other_reference == "none" and can_detect_descriptors else [])
 
 
 def test_sync_and_remove_work_without_free_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -149,6 +149,10 @@ class SessionManager:
             self._abort_unconfirmed(now_ms)
             self._session_limit.recount()
 
+    def has_sessions_elsewhere(self) -> bool:
+        """Return whether any session is not connected to this node."""
+        return len(self._store.sessions) > len(self._by_session)
+
     def on_restored(self) -> None:
         """Reload the sessions after a snapshot has replaced the store."""
         self._session_limit.on_restored()
