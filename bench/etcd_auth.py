@@ -27,8 +27,9 @@ KEY = b"key-0"
 AUTH_PREFIX = "/etcdserverpb.Auth/"
 
 
-def create_users(calls: UnaryClient) -> None:
-    permission = pb.Permission(permType=pb.Permission.READWRITE, key=b"key-", range_end=b"key.")
+def create_users(calls: UnaryClient, key: bytes = b"key-", range_end: bytes = b"key.") -> None:
+    """Create the users root and ann. The latter may read and write only the given range."""
+    permission = pb.Permission(permType=pb.Permission.READWRITE, key=key, range_end=range_end)
     requests: list[tuple[str, Message]] = [
         *(("UserAdd", pb.AuthUserAddRequest(name=name, password=name)) for name in ("root", "ann")),
         ("UserGrantRole", pb.AuthUserGrantRoleRequest(user="root", role="root")),

@@ -1,6 +1,7 @@
 """Measures the CPU cost of a request to each service, and the share of the request metrics in it.
 
-    python bench/request_cost.py                  # this checkout; about three minutes
+    python bench/request_cost.py                  # compare this checkout with the baseline; about four minutes
+    python bench/request_cost.py --record         # make this checkout the baseline
     python bench/request_cost.py ../before .      # compare checkouts; run `make compile` in each first
 
 CPU time varies by more between runs than most changes cost, so each case runs twice on one node. The first run measures
@@ -9,11 +10,16 @@ without those of timers, whose number depends on the duration of the run. Worker
 
 The column `in metrics` has the instructions inside the compiled functions that record requests. It omits the work of
 their callers, such as reading the clock when a request arrives. Only a comparison of checkouts includes that.
+
+The baseline in bench/results/instructions.json keeps small losses from adding up unnoticed. It is valid only for the
+interpreter and processor architecture that it names. Exit code: 1 if a case needs 5% more instructions than it has.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
+import platform
 import re
 import shutil
 import subprocess
@@ -33,6 +39,10 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 VALUE = bytes(100)
 MIN_CPU_S = 1.0
 """A case is repeated until the node has used this much CPU time, which the kernel reports in steps of 10 ms."""
+BASELINE_FILE = cluster.BENCH_DIR / "results" / "instructions.json"
+PLATFORM = f"{platform.python_implementation()} {platform.python_version()} on {platform.machine()}"
+MAX_INCREASE = 0.05
+"""The counts vary by about 2% between runs, because the node's batches depend on timing."""
 TIMERS_FUNCTION = "uv__run_timers"
 METRICS_FUNCTION = re.compile(r"___request_metrics___|___zookeeper___server___stats___")
 SETTINGS = "[timing]\nelection_timeout_ms = 5000\nmax_election_timeout_ms = 5000\n"
@@ -75,6 +85,7 @@ CASES = (
     Case("etcd", "range", h2load.Concurrency(1, 1), 600),
     Case("etcd", "range", h2load.Concurrency(1, 32), 8_000),
     Case("etcd", "put", h2load.Concurrency(1, 32), 8_000),
+    Case("etcd", "txn", h2load.Concurrency(1, 32), 4_000),
     Case("consul", "get", h2load.Concurrency(1, 1), 600),
     Case("objects", "call", h2load.Concurrency(1, 1), 300),
 )
@@ -102,6 +113,13 @@ class LoadedNode:
                 client.call(etcd_cluster.PUT, put, pb.PutResponse)
             if case.operation == "put":
                 h2load.send(endpoint, etcd_cluster.PUT, put.SerializeToString(), shape, requests, ())
+            elif case.operation == "txn":
+                txn = pb.TxnRequest(
+                    compare=[pb.Compare(key=put.key, target=pb.Compare.MOD, result=pb.Compare.GREATER, mod_revision=0)],
+                    success=[pb.RequestOp(request_put=put)],
+                    failure=[pb.RequestOp(request_range=pb.RangeRequest(key=put.key))],
+                )
+                h2load.send(endpoint, etcd_cluster.TXN, txn.SerializeToString(), shape, requests, ())
             else:
                 body = pb.RangeRequest(key=put.key).SerializeToString()
                 h2load.send(endpoint, etcd_cluster.RANGE, body, shape, requests, ())
@@ -180,10 +198,13 @@ def running_node(python: str, service: str, *, is_profiled: bool) -> Iterator[Lo
             yield LoadedNode(nodes, directory)
 
 
-def compare(interpreters: dict[str, str], cases: Sequence[Case]) -> None:
-    """Print a row for each case and checkout. The change in instructions is relative to the first checkout."""
+def compare(interpreters: dict[str, str], cases: Sequence[Case], baseline: dict[str, int]) -> dict[str, int]:
+    """Print a row for each case and checkout, and return the instructions of the last checkout.
+
+    The change in instructions is relative to `baseline`, or to the first checkout for a case that is not in it.
+    """
     print(f"{'case':<24}{'CPU µs':>8}{'kernel':>8}{'instructions':>14}{'in metrics':>12}{'change':>8}  checkout")
-    baselines: dict[Case, float] = {}
+    references, measured = dict(baseline), dict[str, int]()
     for service in dict.fromkeys(case.service for case in cases):
         for checkout, python in interpreters.items():
             with running_node(python, service, is_profiled=False) as node:
@@ -191,16 +212,35 @@ def compare(interpreters: dict[str, str], cases: Sequence[Case]) -> None:
             with running_node(python, service, is_profiled=True) as node:
                 for case, (cpu_us, kernel_share) in cpu.items():
                     total, in_metrics = node.count_instructions(case)
-                    change = total / baselines.setdefault(case, total) - 1
+                    measured[str(case)] = round(total)
+                    change = total / references.setdefault(str(case), round(total)) - 1
                     counts = f"{total:>14,.0f}{in_metrics / total:>12.1%}{change:>+8.1%}"
                     print(f"{case!s:<24}{cpu_us:>8.1f}{kernel_share:>8.0%}{counts}  {checkout}", flush=True)
+    return measured
+
+
+def compare_with_baseline(cases: Sequence[Case], *, should_record: bool) -> None:
+    """Measure this checkout, and record the result or raise `BenchmarkError` if it is worse than the baseline."""
+    recorded = json.loads(BASELINE_FILE.read_text())
+    baseline: dict[str, int] = recorded["instructions"] if recorded["platform"] == PLATFORM else {}
+    if not baseline and not should_record:
+        print(f"The baseline is for {recorded['platform']}, not {PLATFORM}. Compare two checkouts instead.")
+    measured = compare({".": sys.executable}, cases, baseline)
+    if should_record:
+        document = {"platform": PLATFORM, "instructions": baseline | measured}
+        BASELINE_FILE.write_text(json.dumps(document, indent=2) + "\n")
+    elif slower := [case for case, count in measured.items() if count > (1 + MAX_INCREASE) * baseline.get(case, count)]:
+        raise BenchmarkError(f"more instructions than the baseline: {', '.join(slower)}; did you run `make compile`?")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkouts", nargs="*", help="directories with a .venv (default: this interpreter's Quorate)")
     parser.add_argument("--only", nargs="+", choices=[str(case) for case in CASES], help="the cases to run")
+    parser.add_argument("--record", action="store_true", help="save this checkout's counts as the baseline")
     options = parser.parse_args()
+    if options.record and options.checkouts:
+        parser.error("--record measures only this checkout")
     interpreters = {checkout: str(Path(checkout, ".venv/bin/python").absolute()) for checkout in options.checkouts}
     with cluster.exit_on_error():
         for program in ("valgrind", "h2load"):
@@ -210,7 +250,10 @@ def main() -> None:
             if not Path(python).exists():
                 raise BenchmarkError(f"{python} does not exist: run `make compile` in {checkout}")
         cases = [case for case in CASES if options.only is None or str(case) in options.only]
-        compare(interpreters or {".": sys.executable}, cases)
+        if interpreters:
+            compare(interpreters, cases, {})
+        else:
+            compare_with_baseline(cases, should_record=options.record)
 
 
 if __name__ == "__main__":

@@ -102,11 +102,13 @@ async def run_load(
 
 
 class HttpClient(RawClient):
-    """A minimal HTTP/1.1 client that finds the end of a response from its content-length header."""
+    """A minimal HTTP/1.1 client that finds the end of a response from its content-length header or its last chunk."""
 
     def is_response_complete(self, received: bytes) -> bool:
         end = received.find(b"\r\n\r\n")
         length_start = received[:end].lower().find(b"content-length: ") + 16
+        if length_start < 16:
+            return end > 0 and received.endswith(b"\r\n0\r\n\r\n")
         return end > 0 and len(received) >= end + 4 + int(received[length_start : received.find(b"\r", length_start)])
 
 

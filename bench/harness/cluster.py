@@ -28,7 +28,8 @@ BENCH_DIR = Path(__file__).parents[1]
 JAR_DIR = Path("/usr/share/java")
 """The directory in which Debian's `zookeeper` package and its dependencies install their jars."""
 LOG4J_DIR = Path("/etc/zookeeper/conf")
-START_TIMEOUT_S = 60.0
+START_TIMEOUT_S = 180.0
+"""Long enough for a restart with millions of keys."""
 STOP_TIMEOUT_S = 20.0
 IDLE_TIMEOUT_S = 30.0
 """The maximum time to wait for background work left over from an earlier load."""

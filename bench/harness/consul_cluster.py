@@ -76,9 +76,14 @@ class ConsulCluster:
             raise
         return self
 
+    def start_node(self, index: int) -> None:
+        """Wait for a node's process to exit, then restart it with its existing data."""
+        self.processes[index].wait()
+        self.processes[index] = self._start(self._ports[index])
+
     def _start(self, port: int) -> subprocess.Popen[bytes]:
         directory = self._directory / f"consul-{port}"
-        directory.mkdir()
+        directory.mkdir(exist_ok=True)
         ports = {"http": port, "server": port + PEER_PORT_OFFSET, "serf_lan": port + ADMIN_PORT_OFFSET}
         settings = {
             "server": True,

@@ -10,7 +10,7 @@ import os
 import shutil
 import subprocess
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
@@ -116,7 +116,9 @@ class EtcdCluster:
     It has the default settings, so it syncs before acknowledging.
     """
 
-    def __init__(self, directory: Path, nodes: int = 3, certificates: Path | None = None) -> None:
+    def __init__(
+        self, directory: Path, nodes: int = 3, certificates: Path | None = None, options: Sequence[str] = ()
+    ) -> None:
         """Configure the cluster. If a `certificates` directory is given, client and peer connections use TLS."""
         self.name = "etcd"
         program = shutil.which("etcd")
@@ -134,7 +136,7 @@ class EtcdCluster:
                 *("--listen-client-urls", f"{scheme}://{self.endpoints[i]}"),
                 *("--advertise-client-urls", f"{scheme}://{self.endpoints[i]}"),
                 *("--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i]),
-                *("--initial-cluster", members, "--logger", "zap"),
+                *("--initial-cluster", members, "--logger", "zap", *options),
                 *(_tls_options(certificates, i) if certificates is not None else ()),
             ]
             for i in range(nodes)
@@ -142,17 +144,25 @@ class EtcdCluster:
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> EtcdCluster:
-        # etcd reads options from ETCD_ environment variables, which could disable its sync.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
         try:
-            for i, command in enumerate(self._commands):
-                with (self._directory / f"etcd-{i}.log").open("ab") as log:
-                    self.processes.append(subprocess.Popen(command, stdout=log, stderr=log, env=environment))
+            for i in range(len(self._commands)):
+                self.processes.append(self._start(i))
             self.modes()
         except BaseException:
             self.__exit__()
             raise
         return self
+
+    def _start(self, index: int) -> subprocess.Popen[bytes]:
+        # etcd reads options from ETCD_ environment variables, which could disable its sync.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
+        with (self._directory / f"etcd-{index}.log").open("ab") as log:
+            return subprocess.Popen(self._commands[index], stdout=log, stderr=log, env=environment)
+
+    def start_node(self, index: int) -> None:
+        """Wait for a node's process to exit, then restart it with its existing data."""
+        self.processes[index].wait()
+        self.processes[index] = self._start(index)
 
     def modes(self) -> dict[str, str]:
         def check_alive() -> None:

@@ -38,6 +38,12 @@ class Report:
         print(metric, flush=True)
 
 
+def written_bytes(process_id: int) -> int:
+    """Return the bytes that a process has caused to be written to disk."""
+    fields = dict(line.split(": ") for line in Path(f"/proc/{process_id}/io").read_text().splitlines())
+    return int(fields["write_bytes"])
+
+
 def memory_mib(process_id: int, field: str = "VmRSS") -> float:
     """Return a field of /proc/PID/status in MiB. VmRSS is the current resident size, and VmHWM is its peak."""
     for line in Path(f"/proc/{process_id}/status").read_text().splitlines():

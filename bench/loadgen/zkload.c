@@ -10,7 +10,8 @@
  *
  * Operations: setData, getData (each connection uses its own znode, or a random one of `nodes`), mixed
  * (80 % getData), create (new persistent nodes, one parent per connection), tree (`parents` parents with
- * `children` children each; needs no count).
+ * `children` children each; needs no count), multi (checks one random znode and sets two others), watch (alternates
+ * between a getData that leaves a watch and a setData, on the same znodes in all connections).
  *
  * With `--acl digest`, each connection authenticates as one digest user, and only that user has access to
  * the nodes.  Use another prefix than for runs with the open ACL, because existing nodes keep their ACL.
@@ -37,13 +38,13 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { OP_CREATE = 1, OP_GET_DATA = 4, OP_SET_DATA = 5, OP_PING = 11, OP_AUTH = 100, OP_CLOSE = -11 };
+enum { OP_CREATE = 1, OP_GET_DATA = 4, OP_SET_DATA = 5, OP_PING = 11, OP_CHECK = 13, OP_MULTI = 14, OP_AUTH = 100, OP_CLOSE = -11 };
 enum { XID_WATCH = -1, XID_PING = -2, XID_AUTH = -4 };
 enum { ERROR_NODE_EXISTS = -110 };
 enum { SESSION_TIMEOUT_MS = 30000, PING_AFTER_MS = 5000, SETUP_WINDOW = 64, STALL_SECONDS = 60 };
 
-typedef enum { SET_DATA, GET_DATA, MIXED, CREATE, TREE } operation;
-static const char *operation_names[] = {"setData", "getData", "mixed", "create", "tree"};
+typedef enum { SET_DATA, GET_DATA, MIXED, CREATE, MULTI, WATCH, TREE } operation;
+static const char *operation_names[] = {"setData", "getData", "mixed", "create", "multi", "watch", "tree"};
 
 /* --- command-line options --- */
 
@@ -53,6 +54,7 @@ static double seconds = 5, warmup_seconds = 0;
 static long count = 0; /* 0: run for `seconds` */
 static const char *prefix = "/zkload";
 static int digest_acl = 0;
+static int nodes_exist = 0; /* an earlier run has created the nodes */
 
 static const char DIGEST_CREDENTIALS[] = "zkload:password";
 static const char DIGEST_ID[] = "zkload:R6q6svUapSvTXfxze2ZkNE6kjyk="; /* base64 of the SHA-1 of the credentials */
@@ -257,7 +259,7 @@ static uint64_t next_random(void) {
 }
 
 static size_t begin_request(connection *c, int type, int64_t now) {
-    reserve(&c->out, 1024 + (size_t)value_size + strlen(prefix));
+    reserve(&c->out, 1024 + 3 * ((size_t)value_size + strlen(prefix)));
     size_t offset = c->out.end - c->out.start;
     put_int(&c->out, 0);
     put_int(&c->out, c->next_xid);
@@ -291,17 +293,39 @@ static void request_create(connection *c, const char *path, int64_t now) {
     end_request(c, offset);
 }
 
-static void request_get_or_set(connection *c, int type, int64_t now) {
+static void put_path(connection *c) {
     char path[512];
     long node = nodes == connections ? c->index : (long)(next_random() % (uint64_t)nodes);
     snprintf(path, sizeof path, "%s/%ld", prefix, node);
-    size_t offset = begin_request(c, type, now);
     put_string(&c->out, path);
+}
+
+static void put_multi_header(connection *c, int type) {
+    put_int(&c->out, type);
+    put(&c->out, type < 0 ? "\1" : "", 1); /* done */
+    put_int(&c->out, -1);                  /* error: unused */
+}
+
+static void request_multi(connection *c, int64_t now) {
+    size_t offset = begin_request(c, OP_MULTI, now);
+    for (int i = 0; i < 3; i++) {
+        put_multi_header(c, i ? OP_SET_DATA : OP_CHECK);
+        put_path(c);
+        if (i) put_value(c);
+        put_int(&c->out, -1); /* any version */
+    }
+    put_multi_header(c, -1);
+    end_request(c, offset);
+}
+
+static void request_get_or_set(connection *c, int type, int64_t now) {
+    size_t offset = begin_request(c, type, now);
+    put_path(c);
     if (type == OP_SET_DATA) {
         put_value(c);
         put_int(&c->out, -1); /* any version */
     } else {
-        put(&c->out, "", 1); /* no watch */
+        put(&c->out, op == WATCH ? "\1" : "", 1); /* whether to leave a watch */
     }
     end_request(c, offset);
 }
@@ -367,8 +391,10 @@ static int next_request(connection *c, int64_t now) {
         } else if (op == CREATE) {
             snprintf(path, sizeof path, "%s/%d/%ld", prefix, c->index, c->created++);
             request_create(c, path, now);
+        } else if (op == MULTI) {
+            request_multi(c, now);
         } else {
-            int get = op == GET_DATA || (op == MIXED && next_random() % 5 != 0);
+            int get = op == GET_DATA || (op == MIXED && next_random() % 5 != 0) || (op == WATCH && issued % 2);
             request_get_or_set(c, get ? OP_GET_DATA : OP_SET_DATA, now);
         }
         break;
@@ -391,7 +417,7 @@ static void begin_phase(phase next) {
     issued = completed = target = 0;
     int64_t now = last_reply_ns = now_ns();
     if (next == PREFIX) while (prefix_part(target, path, sizeof path)) target++;
-    if (next == LEVEL_ONE) target = op == TREE ? parents : op == CREATE ? connections : nodes;
+    if (next == LEVEL_ONE && !nodes_exist) target = op == TREE ? parents : op == CREATE ? connections : nodes;
     if (next == RUNNING) {
         target = op == TREE ? (long)parents * children : count > 0 ? count : -1;
         measure_from_ns = now + (int64_t)(warmup_seconds * 1e9);
@@ -547,9 +573,9 @@ static void print_result(void) {
 }
 
 static void usage(void) {
-    fputs("usage: zkload [--op setData|getData|mixed|create|tree] [--connections N] [--window N] [--seconds S | --count N]\n"
-          "              [--warmup S] [--size BYTES] [--prefix /PATH] [--nodes N] [--parents N] [--children N]\n"
-          "              [--acl open|digest] HOST:PORT...\n",
+    fputs("usage: zkload [--op setData|getData|mixed|create|multi|watch|tree] [--connections N] [--window N]\n"
+          "              [--seconds S | --count N] [--warmup S] [--size BYTES] [--prefix /PATH] [--nodes N] [--existing 0|1]\n"
+          "              [--parents N] [--children N] [--acl open|digest] HOST:PORT...\n",
           stderr);
     exit(2);
 }
@@ -559,7 +585,7 @@ static void parse_arguments(int argc, char **argv) {
         {"op", 1, 0, 'o'},     {"connections", 1, 0, 'c'}, {"window", 1, 0, 'w'}, {"seconds", 1, 0, 's'},
         {"count", 1, 0, 'n'},  {"warmup", 1, 0, 'u'},      {"size", 1, 0, 'v'},   {"prefix", 1, 0, 'p'},
         {"nodes", 1, 0, 'k'},  {"parents", 1, 0, 'P'},     {"children", 1, 0, 'C'}, {"acl", 1, 0, 'a'},
-        {0, 0, 0, 0}};
+        {"existing", 1, 0, 'e'}, {0, 0, 0, 0}};
     for (int o; (o = getopt_long(argc, argv, "", options, NULL)) != -1;) {
         switch (o) {
         case 'o':
@@ -574,6 +600,7 @@ static void parse_arguments(int argc, char **argv) {
         case 'v': value_size = atoi(optarg); break;
         case 'p': prefix = optarg; break;
         case 'k': nodes = atoi(optarg); break;
+        case 'e': nodes_exist = atoi(optarg); break;
         case 'P': parents = atoi(optarg); break;
         case 'C': children = atoi(optarg); break;
         case 'a':
