@@ -332,8 +332,8 @@ def _next_snapshot_bytes(status: NodeStatus) -> int:
     threshold_bytes: int = storage.get("snapshot_threshold_bytes", defaults.snapshot_threshold_bytes)
     segment_bytes: int = storage.get("segment_bytes", defaults.segment_bytes)
     snapshot_bytes = sum(group.snapshot_bytes for group in status.groups)
-    # What the WAL gains until then can also enlarge the snapshots.
-    return snapshot_bytes + 2 * max(threshold_bytes, snapshot_bytes) + segment_bytes
+    # The WAL grows by about the size of the snapshots until then. In a small store, that can also double them.
+    return snapshot_bytes + max(2 * threshold_bytes, snapshot_bytes) + segment_bytes
 
 
 def _check_free_space(survey: Survey) -> Iterator[Finding]:

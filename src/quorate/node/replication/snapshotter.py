@@ -50,6 +50,8 @@ PACING_DELAY_S = 0.02
 RETRY_DELAY_MS = 30_000
 EARLY_RETRY_DELAY_MS = 1_000
 """While writes or a peer wait, a snapshot is retried after this time plus five times the last attempt's duration."""
+MAX_BLOCKED_MS = 5_000
+"""A leader transfers its leadership if it cannot write a snapshot for a waiting peer for this long."""
 SPACE_CHECK_INTERVAL_MS = 250
 REQUEST_INTERVAL_MS = 1_000
 """How often a follower without space asks the leaders for snapshots."""
@@ -114,6 +116,13 @@ class _Pacer:
         self._start_ms = now_ms()
         self._start_wal_bytes = wal.size_bytes()
         self._seen_index = group.applied_index
+        self.paused_ms = 0
+
+    async def wait_while_ahead(self) -> None:
+        start_ms = self._now_ms()
+        while self._is_ahead():  # noqa: ASYNC110 - it depends on the time
+            await asyncio.sleep(PACING_DELAY_S)
+        self.paused_ms += self._now_ms() - start_ms
 
     def _log_growth_bytes(self) -> int:
         group, pinned = self._group, self._pinned
@@ -132,7 +141,7 @@ class _Pacer:
         """
         return self._log_growth_bytes() > self._allowed_growth_bytes()
 
-    def is_ahead(self) -> bool:
+    def _is_ahead(self) -> bool:
         """Return whether the snapshot should pause for the clients that have written since the last call."""
         previous_index, self._seen_index = self._seen_index, self._group.applied_index
         written_bytes, growth_bytes = self._writer.written_bytes(), self._log_growth_bytes()
@@ -208,6 +217,8 @@ class Snapshotter:
         self._next_request_ms = 0
         self._refresh_at_ms: dict[int, int] = {}
         """The time from which a `SnapshotRequest` may cause a new snapshot of each group."""
+        self._blocked_since_ms: dict[int, int] = {}
+        """For each group, the time since which a peer has been waiting for a snapshot that cannot be written."""
         self._transfers = Counter[tuple[int, int]]()
         """The number of snapshots that are being sent, by group ID and peer."""
         self._is_space_low = False
@@ -350,6 +361,7 @@ class Snapshotter:
         """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""
         self._requested.pop(group_id, None)
         self._refresh_at_ms.pop(group_id, None)
+        self._blocked_since_ms.pop(group_id, None)
         self._corrupt_indexes.pop(group_id, None)
         tasks = [self._install_tasks[group_id]] if group_id in self._install_tasks else []
         if self._snapshot_task is not None and self._snapshot_group == group_id:
@@ -499,7 +511,7 @@ class Snapshotter:
         index = pinned.index
         start_ms = self._host.now_ms()
         try:
-            info = await self._write_file(group, pinned)
+            info, paused_ms = await self._write_file(group, pinned)
         except DiskFullError as error:
             if not self._has_run_out_of_space:
                 _log.warning("a snapshot could not be taken: %s; retrying until there is space", error)
@@ -508,7 +520,9 @@ class Snapshotter:
         self._has_run_out_of_space = False
         self._next_space_check_ms = 0
         now_ms = self._host.now_ms()
-        self._refresh_at_ms[group.group_id] = now_ms + REFRESH_DELAY_MS + 10 * group.shard_count * (now_ms - start_ms)
+        busy_ms = now_ms - start_ms - paused_ms
+        self._refresh_at_ms[group.group_id] = now_ms + REFRESH_DELAY_MS + 10 * group.shard_count * busy_ms
+        self._blocked_since_ms.pop(group.group_id, None)
         group.bytes_since_snapshot -= pinned.log_bytes
         group.on_snapshot_taken(info.index, info.size_bytes)
         self._clear_corruption(info)
@@ -525,7 +539,8 @@ class Snapshotter:
         )
         return info
 
-    async def _write_file(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
+    async def _write_file(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> tuple[SnapshotInfo, int]:
+        """Write the snapshot, and return it with the milliseconds for which it was paused."""
         writer = self._snapshots.create(group.group_id, pinned.index, pinned.term, group.service_name)
         pacer = _Pacer(group, pinned, writer, self._wal, self._host.now_ms, self._is_snapshot_urgent)
         group.proposals.is_snapshot_behind = pacer.is_behind
@@ -533,7 +548,7 @@ class Snapshotter:
             await writer.write(msgspec.msgpack.encode(pinned.header))
             await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler, pacer)
             pinned.close()
-            return await writer.finish()
+            return await writer.finish(), pacer.paused_ms
         except BaseException:
             writer.abort()
             raise
@@ -714,6 +729,8 @@ class Snapshotter:
         if info is not None and info.index > request.commit_index and info.size_bytes <= request.max_bytes:
             await self.send(group.group_id, SendSnapshot(peer, group.leadership.term))
         elif self._host.now_ms() >= max(self._retry_at_ms, self._refresh_at_ms.get(group.group_id, 0)):
+            if self._is_snapshot_useful(group):
+                self._requested.setdefault(group.group_id, group.snapshot_index + 1)  # This also ends the pacing.
             self.start(group)
 
     async def send(self, group_id: int, request: SendSnapshot) -> None:
@@ -724,6 +741,7 @@ class Snapshotter:
         if self.request_if_evicted(group):
             # The log could not continue from the present snapshot. The replica asks again after an election timeout.
             self._host.step(group_id, SnapshotSent(request.to, None))
+            self._give_way_if_blocked(group, request.to)
             return
         sent_index: int | None = None
         info = self.newest(group_id)
@@ -750,6 +768,21 @@ class Snapshotter:
             self._transfers -= transfer
         if self._is_running(group):
             self._host.step(group_id, SnapshotSent(request.to, sent_index))
+
+    def _give_way_if_blocked(self, group: ReplicatedGroup, peer: int) -> None:
+        """Transfer the leadership if this node has been unable to write the snapshot that a peer waits for.
+
+        That happens if its disk is too full, or while it streams a backup from memory for that reason.
+        """
+        group_id, now_ms = group.group_id, self._host.now_ms()
+        is_streaming = group_id in self._reserved and not self._pinned_write_lock.locked()
+        if not (self._has_run_out_of_space or is_streaming):
+            self._blocked_since_ms.pop(group_id, None)
+        elif now_ms - self._blocked_since_ms.setdefault(group_id, now_ms) >= MAX_BLOCKED_MS:
+            self._blocked_since_ms[group_id] = now_ms + RETRY_DELAY_MS  # The other disks may be full too.
+            reason = f"node {peer} needs a new snapshot, but this node has too little disk space to write one"
+            _log.warning("group %d: %s", group_id, reason)
+            group.transfer_leadership(reason)
 
     async def on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:
         """Notify the replica that a snapshot from `peer` has been received completely and is durable."""
@@ -811,8 +844,8 @@ async def write_chunks(
         elapsed_s = clock() - chunk_start_s
         if elapsed_s > SLOW_CHUNK_S and not (pacer is not None and pacer.is_behind()):
             await asyncio.sleep(elapsed_s)
-        while pacer is not None and pacer.is_ahead():  # noqa: ASYNC110 - it depends on the time
-            await asyncio.sleep(PACING_DELAY_S)
+        if pacer is not None:
+            await pacer.wait_while_ahead()
         await scheduler.turn(Priority.BACKGROUND)
         chunk_start_s = clock()
 

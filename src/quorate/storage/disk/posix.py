@@ -9,6 +9,7 @@ import asyncio
 import errno
 import fcntl
 import os
+import signal
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -134,6 +135,8 @@ def _run_and_close(operation: Callable[[int], None], fd: int) -> None:
 def _has_no_other_descriptor(fd: int) -> bool:
     """Return whether a write lease proves that the file is not open elsewhere, for example to be sent to a peer."""
     try:
+        # If another process opens the file meanwhile, the kernel sends a signal, and the default one is fatal.
+        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     except (OSError, AttributeError):

@@ -123,6 +123,21 @@ def test_failed_snapshot_is_retried_soon_if_a_peer_needs_it(monkeypatch: pytest.
     cluster.wait_for(lambda: cluster.is_serving(wiped) or None, snapshotter.RETRY_DELAY_MS / 2_000)
 
 
+def test_leader_without_space_for_a_snapshot_lets_another_node_send_it() -> None:
+    cluster = ZooKeeperCluster(limits=SMALL_CACHE)
+    leader = cluster.start_all()
+    write(cluster, 150, 20)
+    assert evicted_index(cluster, leader) > group_of(cluster, leader).snapshot_index
+    disk = cluster.disks[leader]
+    disk.capacity_bytes = disk.used_bytes() + 50 * VALUE_BYTES
+    wiped = (leader + 1) % 3
+    cluster.kill(wiped)
+    cluster.wipe(wiped)
+    cluster.start(wiped)
+    cluster.wait_for(lambda: cluster.is_serving(wiped) or None)
+    assert cluster.leader() != leader
+
+
 @pytest.mark.parametrize("is_requested", [False, True])
 def test_snapshot_is_paced_by_the_writes_unless_it_was_requested(
     monkeypatch: pytest.MonkeyPatch, is_requested: bool
