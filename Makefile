@@ -149,6 +149,7 @@ format: $(VENV)/.stamp-dev
 .PHONY: bench
 bench: $(VENV)/.stamp-dev
 	$(BIN)/quorate compile || true
+	$(BIN)/python bench/production.py etcd --seconds 8 --json bench/results/production-etcd.json
 	$(BIN)/python bench/etcd.py --only put-100-1x1,put-100-8x32,range-100-1x1,range-100-8x32 \
 		--seconds 3 --warmup 1 --rounds 3 --json bench/results/etcd.json
 	$(BIN)/python bench/zookeeper.py --only setData-1x1,setData-64x8,getData-1x1,getData-64x8 --json bench/results/zookeeper.json
