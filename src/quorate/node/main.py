@@ -19,9 +19,10 @@ from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
 from quorate.node.group_manager import HostedService
+from quorate.node.host.allocator import tune_allocator
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import FdLimit
-from quorate.node.host.gc_tuning import GcScheduler, tune_allocator, tune_collector
+from quorate.node.host.gc_tuning import GcScheduler, tune_collector
 from quorate.node.host.memory_limit import read_memory_limit
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import RemovedFromClusterError

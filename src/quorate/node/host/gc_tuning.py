@@ -7,8 +7,8 @@ A collection takes about 0.2 microseconds per object, and a node may hold millio
    `FREEZE_AFTER_S`, the survivors are frozen (`gc.freeze`), and later collections skip them.  The pause therefore does
    not depend on the size of the store.
 3. Frozen objects are still freed by reference counting, but a cycle that dies after it was frozen needs a full
-   collection.  That is the only pause that grows with the heap, so it becomes rarer as it gets longer.  Before a long
-   one, the node transfers its leadership, so that the cluster keeps serving.
+   collection.  That is the only pause that grows with the heap, so it becomes rarer as it gets longer.  A long one
+   runs only if the memory has grown, and the node first transfers its leadership, so that the cluster keeps serving.
 
 Only `quorate node` does this.  The objects worker and nodes embedded in an application use Python's default collector.
 So does a node on an untested interpreter, whose generations may differ. `bench/gc_pauses.py` measures the pauses.
@@ -24,6 +24,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from quorate.common.runtime.interpreter import is_tested_interpreter
+from quorate.node.host.memory_limit import read_anonymous_bytes
 
 GEN0_THRESHOLD: Final = 25_000
 GEN1_THRESHOLD: Final = 2
@@ -36,17 +37,9 @@ SHORT_PAUSE_S: Final = 0.03
 """A full collection that is no longer than this runs at the minimum interval."""
 MIN_FULL_INTERVAL_S: Final = 60.0
 MAX_FULL_INTERVAL_S: Final = 3_600.0
-HEAP_BUFFER_BYTES: Final = 4 << 20
-"""Buffers up to this size, such as log entries and pages of keys, should reuse memory that is already mapped."""
-
-
-def tune_allocator() -> None:
-    """Stop glibc from returning medium-sized buffers to the kernel, only to fault their pages in again.
-
-    That took a third of the CPU time of listing 500 keys. After a mapped block is freed, glibc serves smaller ones from
-    its heap, and keeps up to twice that size free (see `M_MMAP_THRESHOLD` in mallopt(3)). Other allocators ignore this.
-    """
-    bytes(HEAP_BUFFER_BYTES)
+LONG_PAUSE_S: Final = 0.1
+MIN_MEMORY_GROWTH: Final = 1.1
+"""A full collection that takes at least `LONG_PAUSE_S` waits until the memory has grown by this factor."""
 
 
 def tune_collector() -> None:
@@ -71,6 +64,8 @@ class GcScheduler:
         self._cpu_clock = cpu_clock
         self._full_pause_s = 0.0
         """Expected duration of a full collection: that of the last one, plus the cost of everything frozen since."""
+        self._memory_bytes = 0
+        """The memory of the process after the last full collection."""
         self._jitter = random.uniform(0.8, 1.0)
         """Keeps nodes that were started together from pausing at the same time."""
 
@@ -83,7 +78,7 @@ class GcScheduler:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             has_promoted = gc.get_count()[2] > 0
-            if loop.time() - last_full_s >= self._full_interval_s():
+            if loop.time() - last_full_s >= self._full_interval_s() and self._is_full_collection_worthwhile():
                 await self._before_pause(self._full_pause_s)
                 self.collect_all()
                 last_old_s = last_full_s = loop.time()
@@ -107,6 +102,10 @@ class GcScheduler:
         gc.unfreeze()
         self._full_pause_s = self._collect()
         gc.freeze()
+        self._memory_bytes = read_anonymous_bytes()
+
+    def _is_full_collection_worthwhile(self) -> bool:
+        return self._full_pause_s < LONG_PAUSE_S or read_anonymous_bytes() >= MIN_MEMORY_GROWTH * self._memory_bytes
 
     def _collect(self) -> float:
         started_s = self._cpu_clock()

@@ -25,6 +25,12 @@ def read_memory_limit(root: Path = Path("/")) -> int:
     return min([machine_bytes, *(int(text) for text in texts if text.isdecimal())])
 
 
+def read_anonymous_bytes() -> int:
+    """Return the resident memory of the process that no file backs, or 0 if it is unknown."""
+    pages = _read(Path("/proc/self/statm")).split()
+    return (int(pages[1]) - int(pages[2])) * os.sysconf("SC_PAGE_SIZE") if pages else 0
+
+
 def _limit_files(root: Path) -> Iterator[Path]:
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)

@@ -114,7 +114,7 @@ _NODE_GAUGES: Final = MappingProxyType(
         "disk_hung": ("disk_hung", "1 while an fsync does not return, and the node is disconnected from its peers."),
         "wal_fsync_in_thread": (
             "wal_fsync_in_thread",
-            "1 while WAL fsyncs run in a thread because the disk is slow.",
+            "1 while WAL fsyncs run in a thread because the disk is slow on average.",
         ),
     }
 )

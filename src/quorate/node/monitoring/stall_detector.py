@@ -214,6 +214,14 @@ class StallDetector:
         """Return whether the disk has been idle for so long that only a probe can show whether it works."""
         return self._disk_silent_ms >= PROBE_INTERVAL_MS and not (self.is_sync_in_flight or self.is_probe_in_flight)
 
+    def is_disk_suspect(self) -> bool:
+        """Return whether the next fsync is likely to stall, so that it must not run on the event loop.
+
+        An unfinished probe may be the first sign of a hung disk. Slow fsyncs come in bursts with many fast ones between
+        them, for example while the file system frees an old snapshot, so their average does not predict them.
+        """
+        return self.is_probe_in_flight or bool(self._slow_syncs)
+
     def is_disk_hung(self) -> bool:
         """Return whether an fsync or a probe has been waiting for the disk for `hung_ms`."""
         return (self.is_sync_in_flight and self._sync_elapsed_ms >= self.hung_ms) or (

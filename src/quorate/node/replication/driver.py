@@ -321,8 +321,7 @@ class Driver:
         if not block.has_records:
             self._on_block_durable(block)
             return
-        # An unfinished probe may be the first sign of a hung disk, on which an inline sync would block the event loop.
-        if self.sync_policy.use_thread or self._stall_detector.is_probe_in_flight:
+        if self.sync_policy.use_thread or self._stall_detector.is_disk_suspect():
             self._sync_task = self._loop.create_task(self._sync_in_thread(block), name="log-sync")
             self._sync_task.add_done_callback(self._on_sync_done)
         else:

@@ -17,6 +17,7 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.host.gc_tuning import (
     FREEZE_AFTER_S,
     GEN0_THRESHOLD,
+    LONG_PAUSE_S,
     MIN_FULL_INTERVAL_S,
     OLD_INTERVAL_S,
     GcScheduler,
@@ -70,6 +71,30 @@ def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
         running.cancel()
 
     gc.collect()
+    simulation = Simulation()
+    simulation.run(simulation.boot("10.0.0.1"), scenario())
+
+
+@pytest.mark.usefixtures("manual_gc")
+def test_long_collection_waits_for_the_memory_to_grow(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory_bytes, announced = [1_000], list[float]()
+    monkeypatch.setattr("quorate.node.host.gc_tuning.read_anonymous_bytes", lambda: memory_bytes[-1])
+    monkeypatch.setattr("quorate.node.host.gc_tuning.MAX_FULL_INTERVAL_S", 5)
+
+    async def before_pause(pause_s: float) -> None:
+        announced.append(pause_s)
+
+    async def scenario() -> None:
+        scheduler = GcScheduler(before_pause, itertools.count(step=2 * LONG_PAUSE_S).__next__)
+        scheduler.collect_all()
+        running = asyncio.create_task(scheduler.run())
+        await asyncio.sleep(20)
+        assert not announced
+        memory_bytes.append(1_200)
+        await asyncio.sleep(20)
+        assert len(announced) == 1
+        running.cancel()
+
     simulation = Simulation()
     simulation.run(simulation.boot("10.0.0.1"), scenario())
 

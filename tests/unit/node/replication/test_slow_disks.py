@@ -1,15 +1,17 @@
-"""Tests that a cluster with permanently slow disks keeps a leader and accepts writes."""
+"""Tests that a cluster with slow disks keeps a leader and accepts writes."""
 
 from __future__ import annotations
 
 import asyncio
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.monitoring.stall_detector import WINDOW_MS
 from quorate.services.membership.commands import Remove
 from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
@@ -95,3 +97,28 @@ def test_zookeeper_client_connects_when_a_commit_takes_longer_than_its_first_att
             assert client.session_id
 
     cluster.run(connect())
+
+
+def test_only_the_first_slow_sync_of_a_burst_blocks_the_event_loop() -> None:
+    """The fast syncs between the slow ones bring the average back down, which alone would end threaded syncing."""
+    cluster = ZooKeeperCluster(1, seed=1)
+    node = cluster.start_all()
+    disk, fast_s = cluster.disks[node], cluster.disks[node].sync_s
+    blocking_s: list[float] = []
+
+    def sample_blocking_sync_s() -> float:
+        blocking_s.append(disk.sample_sync_s())
+        return blocking_s[-1]
+
+    async def write(latencies_s: list[tuple[float, float]]) -> None:
+        async with ZooKeeperClient([endpoint_of(node)], Random(1)) as client:
+            for disk.sync_s in latencies_s:
+                await client.set("/", b"")
+
+    with patch.object(disk, "sample_blocking_sync_s", sample_blocking_sync_s):
+        cluster.run(write([(0.2, 0.2), *[fast_s] * 100] * 3))
+        assert blocking_s.count(0.2) == 1
+        blocking_s.clear()
+        cluster.pass_time(WINDOW_MS / 1000)
+        cluster.run(write([fast_s] * 100))
+        assert blocking_s

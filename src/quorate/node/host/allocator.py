@@ -1,0 +1,67 @@
+"""Keeps glibc's allocator from returning memory to the kernel in ways that slow down or stall a node.
+
+Only `quorate node` does this, because it affects the whole process. Other allocators are left as they are.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+_log = logging.getLogger(__name__)
+
+HEAP_BUFFER_BYTES: Final = 4 << 20
+"""Buffers up to this size, such as log entries and pages of keys, should reuse memory that is already mapped."""
+
+
+def tune_allocator() -> None:
+    """Make the process keep freed memory for reuse. Call this once, at startup."""
+    # Faulting pages in again took a third of the CPU time of listing 500 keys. After a mapped block is freed, glibc
+    # serves smaller ones from its heap, and keeps up to twice that size free (`M_MMAP_THRESHOLD` in mallopt(3)).
+    bytes(HEAP_BUFFER_BYTES)
+    try:
+        _disable_protobuf_trimming()
+    except (ImportError, AttributeError):
+        pass  # This is not glibc, or protobuf has no extension module.
+    except OSError as error:
+        _log.warning("cannot stop protobuf from calling malloc_trim, which may stall a large etcd store: %s", error)
+
+
+def _disable_protobuf_trimming() -> None:
+    """Redirect the `malloc_trim` calls of protobuf's extension module to a function that does nothing.
+
+    The module calls `malloc_trim` after freeing 10,000 blocks, which is every few thousand etcd transactions, and has
+    no setting for it. Each call visits every large free block of the whole process. After a compaction of 1.5 million
+    keys, it blocked the event loop for 80 ms about once per second, which moved the leadership. HAProxy intercepts
+    these calls from its libraries too.
+
+    The module calls through a pointer in its global offset table, which the dynamic linker fills in at import. This
+    function replaces that pointer with the address of `labs`, which also takes one word and has no side effects. It
+    uses /proc/self/mem, so a system that forbids the write causes an `OSError` and not a crash.
+    """
+    import ctypes
+
+    from google._upb import _message
+
+    libc = ctypes.CDLL(None)
+    original, replacement = (bytes(ctypes.cast(each, ctypes.c_void_p)) for each in (libc.malloc_trim, libc.labs))
+    with open("/proc/self/mem", "r+b", buffering=0) as memory:
+        for page in _data_pages(Path(_message.__file__)):
+            memory.seek(page)
+            offset = memory.read(mmap.PAGESIZE).find(original)
+            if offset >= 0 and offset % len(original) == 0:
+                memory.seek(page + offset)
+                memory.write(replacement)
+
+
+def _data_pages(library: Path) -> Iterator[int]:
+    """Yield the address of each readable, private and non-executable page of a loaded library."""
+    path = bytes(library.resolve())
+    for line in Path("/proc/self/maps").read_bytes().splitlines():
+        addresses, permissions, *_ = line.split()
+        if line.endswith(path) and permissions in (b"r--p", b"rw-p"):
+            start, end = (int(address, 16) for address in addresses.split(b"-"))
+            yield from range(start, end, mmap.PAGESIZE)
