@@ -31,6 +31,11 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
+        "cache_ignores_index",
+        "Linearizability: the cached instances of a service are returned although they have changed",
+        Change("quorate.services.consul.api.discovery.response_cache", " or entry.indexes != indexes", ""),
+    ),
+    _mutant(
         "cas_accepts_older_index",
         "Linearizability: a check-and-set succeeds although the key has been written since",
         Change(_KV, "command.cas != kv_rows.modify_index(", "command.cas > kv_rows.modify_index("),

@@ -46,6 +46,8 @@ RESPONSES: Final = Use("responses", 1 / 16)
 """Large responses that are being built."""
 REQUESTS: Final = Use("requests", 1 / 64, 1 / 2)
 """Complete requests that have no response yet."""
+CACHE: Final = Use("cache", 1 / 64)
+"""Encoded responses that are kept for identical requests."""
 READS: Final = Use("reads", 1 / 128)
 """Reads that wait for a read index, for the scheduler or for their client."""
 

@@ -16,6 +16,7 @@ from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.agent.timers import Timers
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
+from quorate.services.consul.api.discovery.response_cache import ResponseCache
 from quorate.services.consul.api.kv import TombstoneCollector
 from quorate.services.consul.api.operator import LeaderTransfer
 from quorate.services.consul.api.routes import Router
@@ -43,7 +44,7 @@ class ConsulFrontend:
         self._queries = BlockingQueries(backend)
         self._components: list[Component] = backend.components
         access_control = AccessControl(backend)
-        self._components += [access_control, self._queries]
+        self._components += [access_control, self._queries, ResponseCache(backend)]
         timers = Timers(backend)  # It must handle a restore before the components that set timers.
         checks = CheckRunner(backend, timers)
         config.quota.measure = lambda: store.size_bytes + checks.memory_bytes

@@ -129,14 +129,17 @@ def test_index_grows_whenever_a_result_changes_and_no_rows_are_left_behind(edit_
     targets = [
         *(f"/v1/catalog/{path}" for path in ("nodes", "services?node-meta=k:1", "service/s", "node/n")),
         *(f"/v1/health/{path}" for path in ("service/s", "checks/s", "node/n", "state/any?node-meta=k:1")),
+        *(f"/v1/health/{path}" for path in ("service/s?passing&tag=x", "checks/s?node-meta=k:1")),
     ]
     replies = {target: cluster.get(target) for target in targets}
-    for _ in range(edit_count):
+    for number in range(edit_count):
         verb, body = random_edit(rng)
         reply = cluster.put(f"/v1/catalog/{verb}", body)
         assert reply.status == 200 or "Missing service registration" in reply.text
         for target, old in replies.items():
-            replies[target] = new = cluster.get(target)
+            # An unknown parameter has no effect, except that it bypasses the cache.
+            replies[target] = new = cluster.get(f"{target}{'&' if '?' in target else '?'}unique={number}")
+            assert cluster.get(target) == new
             assert new.index > old.index or (new.index, new.json) == (old.index, old.json), (target, body)
     for node in "nm":
         cluster.put("/v1/catalog/deregister", {"Node": node})

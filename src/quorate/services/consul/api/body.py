@@ -26,6 +26,7 @@ MAX_ITEMS: Final = 10_000
 """A body is decoded in one step, before its sender is authorized. A megabyte of empty objects would take seconds."""
 TENANCY_FIELDS: Final = ("Namespace", "Partition")
 """The fields of Consul Enterprise that clients send in most bodies."""
+_CONTAINERS: Final = (tuple, list)
 _SNAKE_CASE_NAMES: Final = (
     "deregister_critical_service_after",
     "disable_redirects",
@@ -76,15 +77,17 @@ def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request de
 
 def _has_too_many_items(body: bytes) -> bool:
     """Count the commas and opening brackets outside of strings. An item has at most two strings."""
+    if sum(map(body.count, b",[{")) <= MAX_ITEMS:
+        return False
     parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * MAX_ITEMS)
     return len(parts) > 4 * MAX_ITEMS or sum(map(b"".join(parts[::2]).count, b",[{")) > MAX_ITEMS
 
 
 def _convert(value: Any, value_type: Any) -> Any:
     """Return `value` with the names that `value_type` declares. In `value`, an object is a tuple of its members."""
-    if not isinstance(value, tuple | list):
+    if not isinstance(value, _CONTAINERS):
         return value
-    origin, arguments = get_origin(value_type), get_args(value_type)
+    origin, arguments = _split_type(value_type)
     if origin is UnionType:  # Only `X | None` can hold an object or an array.
         return _convert(value, arguments[0])
     if isinstance(value, list):
@@ -94,6 +97,11 @@ def _convert(value: Any, value_type: Any) -> Any:
     if origin is None and isinstance(value_type, type) and issubclass(value_type, Body):
         return _convert_members(value, value_type)
     return dict(value)
+
+
+@cache
+def _split_type(value_type: Any) -> tuple[Any, tuple[Any, ...]]:
+    return get_origin(value_type), get_args(value_type)
 
 
 def _convert_members(members: tuple[tuple[str, Any], ...], body_type: Any) -> dict[str, Any]:

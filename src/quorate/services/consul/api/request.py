@@ -144,6 +144,11 @@ class Request:
     def credential_keys(self) -> Sequence[bytes]:
         return self._access_control.keys_of(self.token)
 
+    @property
+    def selection(self) -> str:
+        """The query string without the parameters of a blocking query, which do not affect the result."""
+        return "&".join([each for each in self.http.query.split("&") if not each.startswith(("index=", "wait="))])
+
     def values(self, name: str) -> list[str]:
         """Return all values of a query parameter that may be repeated."""
         return [value for key, value in parse_qsl(self.http.query, True) if key == name] if name in self.query else []
@@ -330,8 +335,7 @@ class _Read:
 
     def identity(self) -> Hashable:
         http = self._request.http
-        parameters = [each for each in http.query.split("&") if not each.startswith(("index=", "wait="))]
-        return http.path, self._request.token, "&".join(parameters), http.headers.get("accept"), http.body
+        return http.path, self._request.token, self._request.selection, http.headers.get("accept"), http.body
 
     def client(self) -> ClientId:
         return self._request.client

@@ -18,7 +18,14 @@ from quorate.services.consul.api.discovery.definitions import (
     limit_checks,
 )
 from quorate.services.consul.api.discovery.json_forms import Json, catalog_service_json, node_json, service_json
-from quorate.services.consul.api.discovery.listing import ROW_WORK, Listing, find, read_list, require_tail
+from quorate.services.consul.api.discovery.listing import (
+    ROW_WORK,
+    Listing,
+    find,
+    read_instances,
+    read_list,
+    require_tail,
+)
 from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
@@ -189,7 +196,7 @@ def service(request: Request) -> HandlerResult:
         for each in listing.visible_services(name):
             yield None if each is None else catalog_service_json(listing.node(each.node), each, datacenter)
 
-    return read_list(request, rows.service_index_key(name), rows.make_key(rows.SERVICES_BY_NAME, name), items)
+    return read_instances(request, rows.service_index_key(name), name, items)
 
 
 def node(request: Request) -> HandlerResult:

@@ -8,7 +8,14 @@ from typing import Final
 
 from quorate.net.http1.messages import HandlerResult
 from quorate.services.consul.api.discovery.json_forms import Json, check_json, node_json, service_json
-from quorate.services.consul.api.discovery.listing import Listing, can_read_check, parse_bool, read_list, require_tail
+from quorate.services.consul.api.discovery.listing import (
+    Listing,
+    can_read_check,
+    parse_bool,
+    read_instances,
+    read_list,
+    require_tail,
+)
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog_rows as rows
@@ -37,7 +44,7 @@ def service(request: Request) -> HandlerResult:
                 node = node_json(listing.node(service.node), datacenter)
                 yield {"Node": node, "Service": service_json(service), "Checks": checks}
 
-    return read_list(request, rows.health_index_key(name), rows.make_key(rows.SERVICES_BY_NAME, name), items)
+    return read_instances(request, rows.health_index_key(name), name, items)
 
 
 def service_checks(request: Request) -> HandlerResult:
@@ -51,7 +58,7 @@ def service_checks(request: Request) -> HandlerResult:
                     yield check_json(check) if can_read_check(request, check) else None
             yield None
 
-    return read_list(request, rows.health_index_key(name), rows.make_key(rows.SERVICES_BY_NAME, name), items)
+    return read_instances(request, rows.health_index_key(name), name, items)
 
 
 def node_checks(request: Request) -> HandlerResult:

@@ -11,6 +11,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import HandlerResult
 from quorate.services.consul.api.blocking import Found, Scan, run_if_small
 from quorate.services.consul.api.discovery.json_forms import Json
+from quorate.services.consul.api.discovery.response_cache import CacheKey, ResponseCache
 from quorate.services.consul.api.large_body import BodyWriter
 from quorate.services.consul.api.request import SMALL_INPUT_BYTES, Request
 from quorate.services.consul.errors import ConsulError
@@ -52,6 +53,28 @@ def find(
 def read_list(request: Request, index_key: bytes, prefix: bytes, items: Callable[[Listing], Items]) -> HandlerResult:
     """Respond with a list of items, or block until it changes. See `find` and `Listing`."""
     return request.read(lambda state: find(request, state, index_key, prefix, lambda each: each.respond(items(each))))
+
+
+def read_instances(request: Request, index_key: bytes, name: str, items: Callable[[Listing], Items]) -> HandlerResult:
+    """Like `read_list`, for items that describe the instances of the service `name`. The response is cached."""
+    cache, key = request.backend.component(ResponseCache), CacheKey(request.http.path, request.selection, request.token)
+
+    def query(state: State) -> Found | Scan:
+        index = rows.result_index(state.table, index_key)
+        # A restore brings back lower indexes, but raises `min_index`.
+        indexes = (index, state.min_index, *map(state.index_of, request.credential_keys()))
+        if (body := cache.get(key, indexes)) is not None:
+            return Found(body, index, (index_key,))
+
+        def build(listing: Listing) -> Steps[Any]:
+            body = yield from listing.respond(items(listing))
+            if isinstance(body, msgspec.Raw):
+                cache.put(key, indexes, body)
+            return body
+
+        return find(request, state, index_key, rows.make_key(rows.SERVICES_BY_NAME, name), build)
+
+    return request.read(query)
 
 
 def _compile(expression: str, schema: Schema) -> Predicate:

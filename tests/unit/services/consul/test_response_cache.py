@@ -1,0 +1,64 @@
+"""Tests that a cached list of instances is never outdated or shown to the wrong caller, and that memory is bounded.
+
+`test_catalog.py` compares cached and uncached responses during random changes to the catalog.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.common.runtime.memory import CACHE
+from quorate.services.consul.api.discovery.listing import MAX_INLINE_ITEMS
+from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
+from tests.support.consul_cluster import Cluster
+
+HEALTH = "/v1/health/service/web"
+RULES = {"service": {"web": {"policy": "read"}}, "node_prefix": {"": {"policy": "read"}}}
+
+
+def register(cluster: Cluster, node: str) -> None:
+    body = {"Node": node, "Address": "a", "Service": {"Service": "web"}}
+    assert cluster.put("/v1/catalog/register", body, headers=ROOT).status == 200
+
+
+@pytest.mark.parametrize("count", [1, MAX_INLINE_ITEMS + 1])
+def test_repeated_query_does_not_scan_the_catalog(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(node_count=1)
+    for number in range(count):
+        register(cluster, f"n{number}")
+    first = cluster.get(HEALTH)
+    monkeypatch.delattr("quorate.services.consul.store.catalog_rows.scan_services")
+    assert len(first.json) == count and cluster.get(f"{HEALTH}?index=1") == first
+
+
+@pytest.mark.parametrize("changed", ["policy", "token"])
+def test_response_follows_the_permissions_of_its_caller(changed: str) -> None:
+    cluster = secured_cluster(1)
+    register(cluster, "n")
+    token = create_token(cluster, RULES)
+    headers = {"x-consul-token": token["SecretID"]}
+    assert len(cluster.get(HEALTH, headers=headers).json) == 1
+    assert cluster.get(HEALTH).json == []
+    if changed == "policy":
+        cluster.delete(f"/v1/acl/policy/{token['Policies'][0]['ID']}", headers=ROOT)
+    else:
+        cluster.put(f"/v1/acl/token/{token['AccessorID']}", {"Policies": []}, headers=ROOT)
+    assert cluster.get(HEALTH, headers=headers).json == []
+
+
+def test_restore_of_other_data_with_the_same_index_is_visible() -> None:
+    cluster, other = Cluster(node_count=1), Cluster(node_count=1)
+    register(cluster, "old")
+    register(other, "new")
+    assert cluster.get(HEALTH).index == other.get(HEALTH).index
+    assert cluster.put("/v1/snapshot", other.get("/v1/snapshot").body).status == 200
+    assert cluster.get(HEALTH).json[0]["Node"]["Node"] == "new"
+
+
+def test_distinct_queries_stay_within_the_budget() -> None:
+    cluster = Cluster(node_count=1)
+    budget = cluster.frontend(0).backend.config.memory.for_use(CACHE)
+    budget.limit_bytes = 5_000
+    for number in range(20):
+        assert cluster.get(f"{HEALTH}{number}").json == []
+    assert 0 < budget.used_bytes <= budget.limit_bytes
