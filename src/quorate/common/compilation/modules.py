@@ -67,6 +67,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.etcd.mvcc.encoding",
             "quorate.services.etcd.mvcc.keyspace",
             "quorate.services.etcd.mvcc.range",
+            "quorate.services.etcd.mvcc.range_cache",
             "quorate.services.etcd.mvcc.restore",
             "quorate.services.etcd.mvcc.revision_log",
             "quorate.services.etcd.pipeline.read_queue",

@@ -87,7 +87,10 @@ class ChunkedMessage:
                 )
                 self.held_bytes += len(encoded) - part.held_bytes
                 parts[0] = part = encoded
-            part_slice = memoryview(part)[self._offset : self._offset + remaining_bytes]
+            is_whole = not self._offset and len(part) <= remaining_bytes
+            if slices and not is_whole:
+                break  # A chunk that consists of one whole part needs no copy.
+            part_slice = part if is_whole else memoryview(part)[self._offset : self._offset + remaining_bytes]
             slices.append(part_slice)
             remaining_bytes -= len(part_slice)
             self._offset += len(part_slice)

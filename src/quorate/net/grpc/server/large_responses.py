@@ -16,7 +16,7 @@ from quorate.net.grpc.server.request_headers import encode_trailers
 from quorate.net.grpc.status import GrpcError
 from quorate.net.http2.connection import Http2Connection
 
-MAX_CHUNKS_PER_FLUSH: Final = 8
+MAX_CHUNKS_PER_FLUSH: Final = 12
 """The chunks of one step, which are written to the socket together."""
 
 

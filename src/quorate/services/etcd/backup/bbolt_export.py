@@ -17,14 +17,13 @@ from struct import Struct
 from typing import Final, TypeAlias
 
 from google_crc32c import extend
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
 from quorate.common.runtime.steps import STEP_BYTES, TURN_WORK, Steps, sort_keys
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field
 from quorate.services.etcd.backup.bbolt.writer import Bucket
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.encoding import encode_key_value
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.auth_records import Role, User, permission_message
 from quorate.services.etcd.store.export import StoreExport
@@ -79,10 +78,7 @@ def _key_entry(sub_revision: int, version: KeyVersion) -> Entry:
     key = REVISION_KEY.pack(version.mod_revision, b"_", sub_revision)
     if not version.version:
         return key + TOMBSTONE_MARK, bytes_field(1, version.key)
-    if version.lease:
-        # etcd writes fields in numerical order, whereas `encode_key_value` writes the lease before the value.
-        return key, encode_key_value(replace(version, lease=0)) + integer_field(6, version.lease)
-    return key, encode_key_value(version)
+    return key, pb.KeyValue(**asdict(version)).SerializeToString()
 
 
 def _lease_entry(packed: bytes) -> Entry:

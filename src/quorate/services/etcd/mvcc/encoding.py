@@ -4,54 +4,43 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorate.net.wire.etcd.fast_encode import varint, varint_size
+from quorate.net.wire.etcd.fast_encode import integer_field, varint, varint_size
 from quorate.services.etcd.mvcc.key_value import KeyVersion
-
-
-def encode_key_value(version: KeyVersion) -> bytes:
-    """Encode a `KeyValue` message. As in watch events, a tombstone has only `key` and `mod_revision`."""
-    value = version.value
-    metadata = _encode_without_value(version)
-    return b"%b\x2a%b%b" % (metadata, varint(len(value)), value) if value else metadata
 
 
 def encode_field(tag: bytes, version: KeyVersion) -> bytes:
     """Encode a `KeyValue` message as a field of another message."""
-    return encode_field_prefix(tag, version, False) + version.value
+    value = version.value
+    return encode_field_prefix(tag, version, len(value)) + value
 
 
 def encode_fields(tag: bytes, versions: Sequence[KeyVersion], keys_only: bool) -> bytes:
     """Encode a repeated `KeyValue` field."""
     parts: list[bytes] = []
     for version in versions:
-        parts.append(encode_field_prefix(tag, version, keys_only))
-        if not keys_only:
-            parts.append(version.value)
+        value = b"" if keys_only else version.value
+        parts.append(encode_field_prefix(tag, version, len(value)))
+        parts.append(value)
     return b"".join(parts)
 
 
-def encode_field_prefix(tag: bytes, version: KeyVersion, keys_only: bool) -> bytes:
-    """Encode a `KeyValue` field up to the content of its value. With `keys_only`, that is the whole field."""
-    metadata, value_bytes = _encode_without_value(version), len(version.value)
-    if keys_only or not value_bytes:
-        return b"%b%b%b" % (tag, varint(len(metadata)), metadata)
-    length = varint(value_bytes)
-    return b"%b%b%b\x2a%b" % (tag, varint(len(metadata) + 1 + len(length) + value_bytes), metadata, length)
+def encode_field_prefix(tag: bytes, version: KeyVersion, value_bytes: int) -> bytes:
+    """Encode a `KeyValue` field up to the content of a value of this size.
 
-
-def _encode_without_value(version: KeyVersion) -> bytes:
-    key, create_revision, mod_revision, lease = (
-        version.key,
-        version.create_revision,
-        version.mod_revision,
-        version.lease,
-    )
-    length, modified = varint(len(key)), varint(mod_revision)
+    As in watch events, a tombstone has only `key` and `mod_revision`.
+    """
+    key, create_revision, mod_revision = version.key, version.create_revision, version.mod_revision
+    key_length, modified = varint(len(key)), varint(mod_revision)
+    size = 2 + len(key_length) + len(key) + len(modified)
     if not create_revision:
-        return b"\x0a%b%b\x18%b" % (length, key, modified)
+        return b"%b%b\x0a%b%b\x18%b" % (tag, varint(size), key_length, key, modified)
     created = modified if create_revision == mod_revision else varint(create_revision)
-    encoded = b"\x0a%b%b\x10%b\x18%b\x20%b" % (length, key, created, modified, varint(version.version))
-    return b"%b\x30%b" % (encoded, varint(lease)) if lease else encoded
+    number, lease = varint(version.version), integer_field(6, version.lease)
+    value_tag, value_length = (b"\x2a", varint(value_bytes)) if value_bytes else (b"", b"")
+    size += 2 + len(created) + len(number) + len(lease) + len(value_tag) + len(value_length) + value_bytes
+    return b"%b%b\x0a%b%b\x10%b\x18%b\x20%b%b%b%b" % (
+        tag, varint(size), key_length, key, created, modified, number, lease, value_tag, value_length
+    )  # fmt: skip
 
 
 def encoded_size(version: KeyVersion, keys_only: bool) -> int:

@@ -24,6 +24,7 @@ from zlib import crc32
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, tombstone
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES, Lease, WritePermission
+from quorate.services.etcd.mvcc.range_cache import RangeCache
 from quorate.services.etcd.mvcc.revision_log import RevisionLog
 
 SHARD_COUNT: Final = 256
@@ -33,6 +34,8 @@ MAX_LAZY_DELETES: Final = 16
 """Limits the pending lazy deletions, because every lookup checks each of them."""
 _MAX_CACHED_WRITERS: Final = 16
 """Limits the size of each lease's cache of permission checks."""
+_MAX_DICT_BYTES_PER_KEY: Final = 512
+"""A dict that has only grown needs less than a quarter of this."""
 _V = TypeVar("_V")
 _mod_revision: Final = attrgetter("mod_revision")
 
@@ -158,13 +161,12 @@ class Keyspace:
 
     __slots__ = (
         "_lazy_deletes",
-        "_older_removal_counts",
         "_older_shards",
-        "_removal_counts",
         "deleted_keys",
         "history",
         "leases",
         "live_keys",
+        "range_cache",
         "shards",
         "sizes",
     )
@@ -174,9 +176,6 @@ class Keyspace:
         """The latest version of each key, which may be a tombstone. Keys are sharded by `crc32(key)`."""
         self._older_shards: Final[list[dict[bytes, list[KeyVersion]]]] = [{} for _ in range(SHARD_COUNT)]
         """The earlier versions of each key that has any, oldest first."""
-        self._removal_counts = [0] * SHARD_COUNT
-        """For each of `shards`, the number of keys removed since the dict was created."""
-        self._older_removal_counts = [0] * SHARD_COUNT
         self._lazy_deletes: Final[list[LazyDelete]] = []
         """Deletions that are not yet fully reflected in `shards` and `_older_shards`, oldest first."""
         self.live_keys: Final = SortedKeys()
@@ -184,6 +183,7 @@ class Keyspace:
         """Keys whose latest version is a tombstone."""
         self.history: Final = RevisionLog()
         self.leases: Final[dict[int, Lease]] = {}
+        self.range_cache: Final = RangeCache()
         self.sizes: Final = SizeTracker(revision)
 
     # --- reads ---
@@ -275,6 +275,7 @@ class Keyspace:
                 reclaimable_base = sizes.reclaimable_bytes
             else:
                 # Most puts overwrite an existing key, so this case of `_index_put` is inlined.
+                self.range_cache.invalidate(key)
                 key = latest.key
                 shard[key] = version = KeyVersion(key, value, latest.create_revision, revision, latest.version + 1, 0)
                 older = older_shards[shard_index].get(key)
@@ -317,6 +318,7 @@ class Keyspace:
 
         The caller must append the version to the history, and pass `new_keys` and `recreated_keys` to `_mark_live`.
         """
+        self.range_cache.invalidate(key)
         shard_index = crc32(key) & _SHARD_MASK
         shard = self.shards[shard_index]
         latest = shard.get(key)
@@ -531,11 +533,11 @@ class Keyspace:
         if latest.mod_revision <= compacted_revision:
             discarded = older or []
             if older is not None:
-                self._remove_from_shard(self._older_shards, self._older_removal_counts, shard_index, key)
+                _remove_from_shard(self._older_shards, shard_index, key)
             if latest.version:
                 return latest, discarded
             self.deleted_keys.remove(key)
-            self._remove_from_shard(self.shards, self._removal_counts, shard_index, key)
+            _remove_from_shard(self.shards, shard_index, key)
             discarded.append(latest)
             return None, discarded
         if older is None:
@@ -547,18 +549,19 @@ class Keyspace:
             return older[0], []
         discarded = older[:discard_count]
         if discard_count == len(older):
-            self._remove_from_shard(self._older_shards, self._older_removal_counts, shard_index, key)
+            _remove_from_shard(self._older_shards, shard_index, key)
             return latest, discarded
         del older[:discard_count]
         return older[0], discarded
 
-    def _remove_from_shard(
-        self, shards: list[dict[bytes, _V]], removal_counts: list[int], shard_index: int, key: bytes
-    ) -> None:
-        shard = shards[shard_index]
-        del shard[key]
-        removal_counts[shard_index] += 1
-        if removal_counts[shard_index] > len(shard) + 64:
-            # A dict does not shrink when keys are removed, so replace it with a compact copy.
-            shards[shard_index] = dict(shard)
-            removal_counts[shard_index] = 0
+
+def _remove_from_shard(shards: list[dict[bytes, _V]], shard_index: int, key: bytes) -> None:
+    """Remove a key, and replace its dict with a compact copy once it is nearly empty, because dicts do not shrink.
+
+    All shards reach that point at about the same time, and the next garbage collection visits every copy. Copies of
+    half-empty dicts made it take 100 ms with 1.5 million keys.
+    """
+    shard = shards[shard_index]
+    del shard[key]
+    if shard.__sizeof__() > _MAX_DICT_BYTES_PER_KEY * (len(shard) + 4):
+        shards[shard_index] = dict(shard.items())

@@ -25,6 +25,7 @@ from quorate.net.wire.etcd.fast_encode import integer_field, varint_size
 from quorate.services.etcd.mvcc.encoding import encode_field_prefix, encode_fields, encoded_size
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
+from quorate.services.etcd.mvcc.range_cache import ENTRY_OVERHEAD_BYTES, MAX_CACHE_BYTES
 from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 
@@ -66,6 +67,9 @@ def read_range(view: ReadView, request: pb.RangeRequest, parts: ResponseParts) -
     `view` must be at the requested revision.
     """
     if request.range_end:
+        size_bytes = yield from _read_page(view, request, parts)
+        if size_bytes:
+            return size_bytes
         if request.sort_target not in _SORT_KEYS and not (request.limit or request.count_only or _has_filter(request)):
             return (yield from _read_all(view, request, parts))
         selection = yield from _select_versions(view, request)
@@ -89,7 +93,7 @@ def read_small_range(keyspace: Keyspace, request: pb.RangeRequest) -> bytes | No
     Most ranges are small, and the overhead of steps would dominate their cost. Return None if the range is too large,
     or if the request sorts, filters or only counts. The caller must then use `read_range`.
     """
-    if request.sort_order or request.sort_target or request.count_only or _has_filter(request):
+    if not _is_plain(request):
         return None
     start, end, limit = request.key, parse_range_end(request.range_end), request.limit
     keys = keyspace.live_keys.take(start, end, limit if 0 < limit <= MAX_SMALL_RANGE_KEYS else MAX_SMALL_RANGE_KEYS + 1)
@@ -107,6 +111,59 @@ def write_key_response(request: pb.RangeRequest, versions: list[KeyVersion], par
     """Like `read_range`, but for a single key that was already looked up. `versions` is empty if it is absent."""
     matching = list(filter(_revision_filter(request), versions)) if versions and _has_filter(request) else versions
     return _write_response(request, matching, len(versions), False, parts)
+
+
+def _read_page(view: ReadView, request: pb.RangeRequest, parts: ResponseParts) -> Steps[int]:
+    """Read up to 500 current keys, the size of Kubernetes' pages, through the `RangeCache` in one step.
+
+    Return 0 and leave `parts` unchanged for any other read. That includes a page of a range that would not fit into
+    the cache, because each page would only evict the earlier ones.
+    """
+    if request.keys_only or not _is_plain(request) or (keyspace := view.current_keyspace()) is None:
+        return 0
+    start, end = request.key, parse_range_end(request.range_end)
+    average_bytes = keyspace.sizes.total_bytes // max(keyspace.history.count, 1)
+    if keyspace.live_keys.estimate_count(start, end) * (average_bytes + ENTRY_OVERHEAD_BYTES) > MAX_CACHE_BYTES:
+        return 0
+    count = keyspace.live_keys.count(start, end)
+    page_count = min(count, request.limit) if request.limit > 0 else count
+    if not 0 < page_count <= 2 * TURN_WORK or page_count * average_bytes > parts.eager_budget_bytes:
+        return 0
+    chunks = _encode_cached(keyspace, keyspace.live_keys.take(start, end, page_count), parts.eager_budget_bytes)
+    if chunks is None:
+        yield page_count + parts.eager_budget_bytes // BYTES_PER_COST_UNIT
+        return 0
+    chunks.append(integer_field(3, page_count < count) + integer_field(4, count))
+    size_bytes = sum([len(chunk) for chunk in chunks])
+    parts.extend(chunks)
+    parts.eager_budget_bytes -= size_bytes
+    yield page_count + size_bytes // BYTES_PER_COST_UNIT
+    return size_bytes
+
+
+def _encode_cached(keyspace: Keyspace, keys: list[bytes], max_bytes: int) -> list[bytes] | None:
+    """Return the current versions of existing keys in chunks that can be sent whole, or None if they are too large."""
+    cache = keyspace.range_cache
+    chunks: list[bytes] = []
+    fields: list[bytes] = []
+    chunk_bytes = 0
+    for key in keys:
+        field = cache.fields.get(key)
+        if field is None:
+            version = keyspace.latest(key)
+            assert version is not None
+            if len(version.value) >= CHUNK_BYTES:
+                return None
+            field = cache.add(version)
+        max_bytes -= len(field)
+        if max_bytes < 0:
+            return None
+        if fields and chunk_bytes + len(field) > CHUNK_BYTES:
+            chunks.append(b"".join(fields))
+            fields, chunk_bytes = [], 0
+        fields.append(field)
+        chunk_bytes += len(field)
+    return [*chunks, b"".join(fields)]
 
 
 def _read_all(view: ReadView, request: pb.RangeRequest, parts: ResponseParts) -> Steps[int]:
@@ -199,7 +256,12 @@ def _write_deferred(
 
 def _encode_up_to_value(tag: bytes, versions: Sequence[KeyVersion]) -> bytes:
     """Encode key-values, and stop before the content of the last value."""
-    return encode_fields(tag, versions[:-1], False) + encode_field_prefix(tag, versions[-1], False)
+    return encode_fields(tag, versions[:-1], False) + encode_field_prefix(tag, versions[-1], len(versions[-1].value))
+
+
+def _is_plain(request: pb.RangeRequest) -> bool:
+    """Return whether a request asks for the first keys of its range, without sorting or filtering."""
+    return not (request.sort_order or request.sort_target or request.count_only or _has_filter(request))
 
 
 def _has_filter(request: pb.RangeRequest) -> bool:

@@ -41,6 +41,12 @@ class ReadView:
             self._overlay.update((version.key, version) for version in batch)
             yield len(batch) // 4
 
+    def current_keyspace(self) -> Keyspace | None:
+        """Return the keyspace if it has no changes that this view hides. That holds only until the next write."""
+        return (
+            None if self._keyspace.history.count_since(self._revision + 1) > self._visible_changes else self._keyspace
+        )
+
     def get(self, key: bytes) -> KeyVersion | None:
         """Return the version of `key` in this view, or None if the key does not exist."""
         version = self._overlay.get(key)

@@ -14,30 +14,31 @@ _MAX_CHUNK_SIZE: Final = 1024
 _mod_revision: Final = attrgetter("mod_revision")
 
 
-def _last_revision(chunk: list[KeyVersion]) -> int:
-    return chunk[-1].mod_revision
-
-
 class RevisionLog:
     """A list of key versions in revision order, stored in chunks so that compaction can remove versions cheaply.
 
     Apart from removals, the only change is appending to the last chunk.
     """
 
-    __slots__ = ("_last_chunk", "chunks", "count")
+    __slots__ = ("_last_chunk", "_upper_bounds", "chunks", "count")
 
     def __init__(self) -> None:
         self._last_chunk: list[KeyVersion] = []
         self.chunks = [self._last_chunk]
         """Only the last chunk may be empty."""
+        self._upper_bounds: list[int] = []
+        """For each chunk but the last, a revision between that of its last version and that of the next version."""
         self.count = 0
 
+    def _add_chunk(self) -> None:
+        self._upper_bounds.append(self._last_chunk[-1].mod_revision)
+        self._last_chunk = []
+        self.chunks.append(self._last_chunk)
+
     def append(self, version: KeyVersion) -> None:
-        last_chunk = self._last_chunk
-        if len(last_chunk) >= _MAX_CHUNK_SIZE:
-            last_chunk = self._last_chunk = []
-            self.chunks.append(last_chunk)
-        last_chunk.append(version)
+        if len(self._last_chunk) >= _MAX_CHUNK_SIZE:
+            self._add_chunk()
+        self._last_chunk.append(version)
         self.count += 1
 
     def extend(self, versions: list[KeyVersion]) -> None:
@@ -45,18 +46,16 @@ class RevisionLog:
         while start < len(versions):
             capacity = _MAX_CHUNK_SIZE - len(self._last_chunk)
             if capacity <= 0:
-                self._last_chunk = []
-                self.chunks.append(self._last_chunk)
+                self._add_chunk()
                 continue
             self._last_chunk += versions[start : start + capacity]
             start += capacity
         self.count += len(versions)
 
     def locate(self, revision: int) -> tuple[int, int]:
-        """Return the chunk index and offset of the first version at or after `revision`."""
-        chunks = self.chunks
-        chunk_index = bisect_left(chunks, revision, 0, len(chunks) - 1, key=_last_revision)
-        return chunk_index, bisect_left(chunks[chunk_index], revision, key=_mod_revision)
+        """Return the chunk index and offset at which the versions from `revision` begin. It may be a chunk's end."""
+        chunk_index = bisect_left(self._upper_bounds, revision)
+        return chunk_index, bisect_left(self.chunks[chunk_index], revision, key=_mod_revision)
 
     def count_since(self, revision: int) -> int:
         """Return the number of versions at or after `revision`."""
@@ -112,4 +111,4 @@ class RevisionLog:
         previous_chunk = self.chunks[chunk_index - 1] if chunk_index > 0 else []
         if not chunk or (previous_chunk and len(previous_chunk) + len(chunk) <= _MAX_CHUNK_SIZE // 2):
             previous_chunk += chunk
-            del self.chunks[chunk_index]
+            del self.chunks[chunk_index], self._upper_bounds[max(chunk_index - 1, 0)]

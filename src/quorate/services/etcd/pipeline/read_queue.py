@@ -28,13 +28,12 @@ from quorate.common.runtime.memory import READS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler, Worker
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.grpc.api import Call
-from quorate.net.grpc.chunked_message import ChunkedMessage
+from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.wire.etcd.errors import EtcdError, EtcdRequestError
 from quorate.services.api import Group
 from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.mvcc.response_parts import MAX_EAGER_BYTES
 from quorate.services.etcd.pipeline.large_reads import MAX_BODY_BYTES, LargeRead, LargeReads
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.pinned_read import PinnedRead
@@ -268,7 +267,7 @@ class ReadQueue:
                 self._scheduled[long_read] = queued, self._auth_store.change_count if needs_auth_recheck else None
                 self._large_reads.add(long_read)
                 return cost
-            if result.size_bytes > MAX_EAGER_BYTES and result.result.error is None:
+            if result.size_bytes > 2 * CHUNK_BYTES and result.result.error is None:
                 self._release(call, charged_bytes)
                 self._respond_chunked(call, result.result.revision, result)
                 return cost

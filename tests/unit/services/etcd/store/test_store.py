@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.fast_encode import bytes_field, read_two_fields, varint
-from quorate.services.etcd.mvcc.encoding import encode_key_value
+from quorate.services.etcd.mvcc.encoding import encode_field
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import CompactedError, EtcdStore
@@ -69,9 +69,9 @@ def store() -> EtcdStore:
     )
 )
 def test_key_value_encoding_matches_protobuf(version: KeyVersion) -> None:
-    decoded = pb.KeyValue.FromString(encode_key_value(version))
-    assert decoded == pb.KeyValue(**{name: getattr(version, name) for name in version.__struct_fields__})
-    assert len(encode_key_value(version)) == decoded.ByteSize()
+    decoded = pb.Event.FromString(encoded := encode_field(b"\x12", version))
+    assert decoded.kv == pb.KeyValue(**{name: getattr(version, name) for name in version.__struct_fields__})
+    assert len(encoded) == decoded.ByteSize()
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1))
