@@ -9,6 +9,7 @@ Exit code: 0 if all targets are met, 1 if one is not.
 from __future__ import annotations
 
 import argparse
+import re
 import shutil
 import subprocess
 import tempfile
@@ -70,6 +71,13 @@ class LargeCluster:
 
     def wal_mib(self, node: int) -> float:
         return DEFAULT_SEGMENT_BYTES / MIB * len([*self.nodes.data_dir(node).glob("log/*.segment")])
+
+    def print_stalls(self) -> None:
+        """Print the log lines about stalls and about the leader changes of any group, which explain a missed target."""
+        logs = [self.nodes.data_dir(node).with_name("node.log").read_text() for node in range(3)]
+        print(
+            *sorted(re.findall(r"(?m)^.*(?:stalled|slow disk|leadership|node is leader).*$", "".join(logs))), sep="\n"
+        )
 
     def memory_mib(self, node: int) -> float:
         return memory_mib(self.nodes.processes[node].pid, "RssAnon")
@@ -173,6 +181,7 @@ def main() -> None:
                 measure_mixed_load(cluster, options.minutes)
         finally:
             cluster.stop_loads()
+            cluster.print_stalls()
     if any(metric.target is not None and metric.value > metric.target for metric in cluster.report.metrics):
         raise BenchmarkError("a target was missed")
 

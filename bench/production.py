@@ -193,13 +193,18 @@ def measure_consul(run: Round) -> None:
     def put() -> list[Exchange]:
         return http_exchange("PUT", f"kv/k/{random.randrange(keys)}", f"{next(sequence):0{VALUE_BYTES}}")
 
+    def health(query: str = "") -> list[Exchange]:
+        return http_exchange("GET", f"health/service/service-{random.randrange(CONSUL_SERVICES)}{query}")
+
     def update_instance() -> list[Exchange]:
         instance = consul_instance(random.randrange(CONSUL_INSTANCES), 2 + next(sequence) % 60_000)
         return http_exchange("PUT", "catalog/register", json.dumps(instance))
 
     cases: dict[str, tuple[int, Callable[[], list[Exchange]]]] = {
         "get": (64, lambda: http_exchange("GET", f"kv/k/{random.randrange(keys)}?consistent")),
-        "health": (64, lambda: http_exchange("GET", f"health/service/service-{random.randrange(CONSUL_SERVICES)}")),
+        "health": (64, health),
+        # Both systems ignore the parameter, but it makes Quorate build each response, as it does after a change.
+        "health-cold": (64, lambda: health(f"?unique={next(sequence)}")),
         "put": (64, put),
         "register": (64, update_instance),
         "put-1x1": (1, put),

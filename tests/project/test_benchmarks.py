@@ -1,0 +1,33 @@
+"""Runs the benchmarks for production-sized data on a few keys, to check that they work. Speed is not checked."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.processes, pytest.mark.needs("cc"), pytest.mark.timeout(300)]
+
+
+def run_benchmark(script: str, *arguments: str) -> str:
+    command = [sys.executable, str(ROOT / "bench" / script), "--keys=2000", *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0 or "a target was missed" in result.stderr, result.stdout + result.stderr
+    return result.stdout
+
+
+def test_production_benchmark_measures_every_etcd_case(tmp_path: Path) -> None:
+    run_benchmark("production.py", "etcd", "--rounds=1", "--seconds=0.3", "--skip-peer", f"--json={tmp_path}/out.json")
+    cases = json.loads((tmp_path / "out.json").read_text())["Quorate"]
+    assert cases.keys() >= {"fill", "memory", "restart", "get", "list", "txn", "watch-200", "put-1x1"}
+
+
+def test_endurance_benchmark_reports_failures_elections_and_the_catch_up() -> None:
+    output = run_benchmark("endurance.py", "mixed", "--minutes=0.1")
+    assert re.search(r"(?s)failed txn requests.*elections.*catch-up after losing the disk", output)
