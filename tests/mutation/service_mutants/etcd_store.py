@@ -18,6 +18,11 @@ def _etcd(name: str, description: str, *changes: Change) -> Mutant:
 
 MUTANTS: Final = (
     _etcd(
+        "range_cache_is_not_invalidated",
+        "A range returns current values: a put leaves the key's previous version in the cache",
+        Change("quorate.services.etcd.mvcc.range_cache", "if self._size_bytes and key in self.fields:", "if False:"),
+    ),
+    _etcd(
         "unequal_values_compare_as_greater",
         "Values are compared bytewise: any unequal value compares as greater",
         Change(
