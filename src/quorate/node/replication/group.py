@@ -71,6 +71,44 @@ CACHE_SLICES = 8
 """Applied entries are evicted from memory in portions of this fraction of the log cache."""
 
 
+class _LogCacheTracker:
+    """Tracks the memory of a group's applied entries, and chooses the index up to which they are evicted.
+
+    The shards of a service divide `max_bytes` among them, and their number can change at any time.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._applied_bytes = 0
+        """The memory of all entries that have been applied since the start, including evicted ones."""
+        self._marks: deque[tuple[int, int]] = deque()
+        """The indexes at which the log cache can be cut, each with the value of `_applied_bytes` at that index."""
+        self._next_mark_bytes = 0
+
+    def on_applied(self, index: int, payload_bytes: int, shard_count: int) -> None:
+        self._applied_bytes += payload_bytes + ENTRY_OVERHEAD_BYTES
+        if self._applied_bytes >= self._next_mark_bytes:
+            self._marks.append((index, self._applied_bytes))
+            self._next_mark_bytes = self._applied_bytes + self._max_bytes // shard_count // CACHE_SLICES
+
+    def on_compacted(self, index: int) -> None:
+        """Forget the entries that a compaction up to `index` drops. It keeps as many as fit into the cache."""
+        while len(self._marks) > CACHE_SLICES and self._marks[CACHE_SLICES][0] <= index:
+            self._marks.popleft()
+
+    def is_over_limit(self, shard_count: int) -> bool:
+        return bool(self._marks) and self._applied_bytes - self._marks[0][1] > self._max_bytes // shard_count
+
+    def take_evictable_index(self, max_index: int, shard_count: int) -> int:
+        """Return the index, at most `max_index`, up to which the caller must evict entries, or 0 if there is none."""
+        index = 0
+        # Freeing the backlog of a long outage at once would stall the event loop.
+        for _ in range(CACHE_SLICES):
+            if self.is_over_limit(shard_count) and self._marks[0][0] <= max_index:
+                index = self._marks.popleft()[0]
+        return index
+
+
 class ReplicatedGroup:
     """One consensus group on one node, which applies committed entries to a service's store and serves its reads.
 
@@ -121,12 +159,7 @@ class ReplicatedGroup:
         """The size of the entries that have been applied since the state in the last snapshot."""
         self.max_log_bytes = sys.maxsize
         """A snapshot is due once the applied entries of the service's shards would need this much memory."""
-        self._max_cache_bytes = config.max_log_cache_bytes
-        self._applied_bytes = 0
-        """The memory of all entries that have been applied since the start, including evicted ones."""
-        self._cache_marks: deque[tuple[int, int]] = deque()
-        """Earlier values of `applied_index` and `_applied_bytes`, at which the log cache can be cut."""
-        self._next_mark_bytes = 0
+        self._log_cache = _LogCacheTracker(config.max_log_cache_bytes)
         self.snapshot_index = 0
         self.snapshot_bytes = 0
         self.time_ms = 0
@@ -472,8 +505,7 @@ class ReplicatedGroup:
         assert index >= self.snapshot_index, (index, self.snapshot_index)
         self.snapshot_index = index
         self.snapshot_bytes = size_bytes
-        while len(self._cache_marks) > CACHE_SLICES and self._cache_marks[CACHE_SLICES][0] <= index:
-            self._cache_marks.popleft()  # The compaction drops these entries.
+        self._log_cache.on_compacted(index)
 
     def evict_entries(self) -> None:
         """Let the replica drop entries that exceed this group's share of the log cache, if all members applied them.
@@ -481,17 +513,11 @@ class ReplicatedGroup:
         A follower must wait for the others too. It may become the leader while one of them is behind, and writes would
         then stop until it had taken and sent a snapshot.
         """
-        marks, max_bytes = self._cache_marks, self._applied_bytes - self._max_cache_bytes // self.shard_count
-        if not marks or marks[0][1] >= max_bytes:
+        if not self._log_cache.is_over_limit(self.shard_count):
             return
         peers = [node for node in self.replica.configuration().members if node != self.node_id]
         max_index = min([self.applied_index, *[self._host.reported_index(self.group_id, peer) for peer in peers]])
-        index = 0
-        # Freeing the backlog of a long outage at once would stall the event loop.
-        for _ in range(CACHE_SLICES):
-            if marks and marks[0][0] <= max_index and marks[0][1] < max_bytes:
-                index = marks.popleft()[0]
-        if index:
+        if index := self._log_cache.take_evictable_index(max_index, self.shard_count):
             self._host.step(self.group_id, EvictEntries(index))
 
     def on_peer_lost(self, peer: NodeId, direction: Direction) -> None:
@@ -591,10 +617,7 @@ class ReplicatedGroup:
                     if start < len(commands):
                         yield
             self.bytes_since_snapshot += len(entry.payload)
-        self._applied_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
-        if self._applied_bytes >= self._next_mark_bytes:
-            self._cache_marks.append((entry.index, self._applied_bytes))
-            self._next_mark_bytes = self._applied_bytes + self._max_cache_bytes // self.shard_count // CACHE_SLICES
+        self._log_cache.on_applied(entry.index, len(entry.payload), self.shard_count)
         self.applied_index = entry.index
         self.applied_term = entry.term
         if len(entry.payload) >= LARGE_COMMAND_BYTES:
