@@ -490,6 +490,8 @@ class GroupManager:
         while group is not None and self._node.snapshotter.request_if_evicted(group):
             if not self._is_following:
                 return
+            if (cause := self._node.snapshotter.last_error) is not None:
+                _log.error("shard %d: cannot start its new epoch, will retry: %s", shard, cause)
             await asyncio.sleep(EPOCH_RETRY_DELAY_S)
         log = RecoveredState() if group is None else group.replica.log_after(0)
         await self._stop_replica(group_id)

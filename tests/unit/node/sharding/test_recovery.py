@@ -417,6 +417,22 @@ def test_full_disk_of_another_shard_does_not_block_the_recovery() -> None:
     cluster.wait_until(lambda: store_of(cluster).sharding.active_recovery is None, 20)
 
 
+def test_survivor_reports_that_it_has_no_space_to_save_its_evicted_entries(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = filled_cluster(5, 1, storage=StorageConfig(segment_bytes=1 << 17))
+    survivor, *lost = nodes_of(cluster, 0)
+    group, disk = cluster.replicas(0)[survivor].group, cluster.nodes.disks[survivor]
+    assert isinstance(group, ReplicatedGroup) and group.replica.status().first_index - 1 > group.snapshot_index
+    disk.capacity_bytes = disk.used_bytes()
+    kill(cluster, lost)
+
+    start_recovery(cluster, lost)
+
+    cluster.wait_until(lambda: any("shard 0:" in text and "no space left" in text for text in caplog.messages), 10)
+    disk.capacity_bytes = None
+    finish_recovery(cluster)
+    assert counts(cluster) == [1] * len(CELLS)
+
+
 @pytest.mark.parametrize("role", ["leaving", "learner"])
 def test_only_survivor_is_in_the_middle_of_a_replica_move(role: str) -> None:
     """https://github.com/cockroachdb/cockroach/issues/91271: a pending replica change crashed the recovered node.
