@@ -315,6 +315,7 @@ class Node:
             self._fail,
             lambda: self._driver.persist(CLUSTER_GROUP, []),
             lambda: [log.estimate_snapshot_bytes() for log in self._group_manager.local_logs.values()],
+            self._on_snapshot_blocked,
         )
 
     def _build_backup_schedule(self) -> BackupSchedule:
@@ -592,6 +593,10 @@ class Node:
                 self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
         except Exception as error:
             self._fail(error)
+
+    def _on_snapshot_blocked(self, group: ReplicatedGroup) -> None:
+        if (successor := self._disk_tracker.next_successor(group)) is not None:
+            self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
 
     async def _transfer_for_full_disk(self, group: ReplicatedGroup, successor: int) -> None:
         await self.leader_transfer.transfer(group, "full", "the disk is full", successor)

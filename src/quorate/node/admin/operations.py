@@ -448,6 +448,7 @@ class AdminOperations:
                 return info
             if has_started and snapshotter.last_error is not None:
                 raise snapshotter.last_error
+            snapshotter.request(group, index)
             has_started |= snapshotter.start(group)
             await asyncio.sleep(0.02)
 

@@ -78,6 +78,16 @@ class DiskFullTracker:
                     transfers.append((group, min(successors)))
         return transfers
 
+    def next_successor(self, group: ReplicatedGroup) -> NodeId | None:
+        """Return the voter that should lead the group if this node has no space for a snapshot, if there is one.
+
+        Peers do not report whether a snapshot would fit. The voters therefore take turns in the order of their IDs, so
+        that the leadership cannot move back and forth between those without space.
+        """
+        available = {peer for peer, link in self._links.links.items() if link.is_available()} - self._full_peers
+        peers = available.intersection(group.replica.status().caught_up, group.replica.configuration().voters)
+        return min(peers, key=lambda peer: (peer < group.node_id, peer), default=None)
+
     def has_space_for(self, payload_bytes: int) -> bool:
         """Return whether the WAL, even if it is full, can still persist entries of this size.
 

@@ -176,11 +176,14 @@ class Snapshotter:
         on_failure: Callable[[BaseException], None],
         write_wal: Callable[[], None],
         estimate_local_snapshots: Callable[[], list[int]],
+        on_blocked: Callable[[ReplicatedGroup], None],
     ) -> None:
         """`write_wal` schedules a write of the WAL's buffered records.
 
         `estimate_local_snapshots` returns the sizes of the local logs' next snapshots, which use the reserve too.
+        `on_blocked` transfers the leadership of a group, because this node has no space for a snapshot of it.
         """
+        self._on_blocked = on_blocked
         self._estimate_local_snapshots = estimate_local_snapshots
         self._write_wal = write_wal
         self._groups = groups
@@ -389,12 +392,16 @@ class Snapshotter:
             self._start_requested()
         return [*targets]
 
+    def request(self, group: ReplicatedGroup, index: int) -> None:
+        """Request a snapshot that reaches at least `index`. No snapshot is paced until it has been taken."""
+        self._requested[group.group_id] = max(index, self._requested.get(group.group_id, 0))
+
     def request_if_evicted(self, group: ReplicatedGroup) -> bool:
         """Request a snapshot and return True if entries after the group's newest snapshot are no longer in memory."""
         evicted_index = group.replica.status().first_index - 1
         if evicted_index <= group.snapshot_index:
             return False
-        self._requested[group.group_id] = max(evicted_index, self._requested.get(group.group_id, 0))
+        self.request(group, evicted_index)
         self._retry_at_ms = min(self._retry_at_ms, self._early_retry_at_ms)
         return True
 
@@ -730,7 +737,7 @@ class Snapshotter:
             await self.send(group.group_id, SendSnapshot(peer, group.leadership.term))
         elif self._host.now_ms() >= max(self._retry_at_ms, self._refresh_at_ms.get(group.group_id, 0)):
             if self._is_snapshot_useful(group):
-                self._requested.setdefault(group.group_id, group.snapshot_index + 1)  # This also ends the pacing.
+                self.request(group, group.snapshot_index + 1)
             self.start(group)
 
     async def send(self, group_id: int, request: SendSnapshot) -> None:
@@ -780,9 +787,14 @@ class Snapshotter:
             self._blocked_since_ms.pop(group_id, None)
         elif now_ms - self._blocked_since_ms.setdefault(group_id, now_ms) >= MAX_BLOCKED_MS:
             self._blocked_since_ms[group_id] = now_ms + RETRY_DELAY_MS  # The other disks may be full too.
-            reason = f"node {peer} needs a new snapshot, but this node has too little disk space to write one"
-            _log.warning("group %d: %s", group_id, reason)
-            group.transfer_leadership(reason)
+            _log.warning(
+                "group %d (%s): node %d cannot catch up, because this node has no disk space for a new snapshot; "
+                "if this repeats, grow the volume or delete data",
+                group_id,
+                group.name,
+                peer,
+            )
+            self._on_blocked(group)
 
     async def on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:
         """Notify the replica that a snapshot from `peer` has been received completely and is durable."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from types import SimpleNamespace
 
 import pytest
@@ -47,6 +47,21 @@ def evicted_index(cluster: ZooKeeperCluster, node: int) -> int:
     return group_of(cluster, node).replica.status().first_index - 1
 
 
+def evict_and_limit_space(cluster: ZooKeeperCluster, nodes: Collection[int]) -> None:
+    """Make the nodes evict entries that follow their snapshots, and leave them too little space for new snapshots."""
+    write(cluster, 150, 20)
+    while any(evicted_index(cluster, node) <= group_of(cluster, node).snapshot_index for node in nodes):
+        write(cluster, 1, 5)
+    for node in nodes:
+        cluster.disks[node].capacity_bytes = cluster.disks[node].used_bytes() + 50 * VALUE_BYTES
+
+
+def restart_wiped(cluster: ZooKeeperCluster, node: int) -> None:
+    cluster.kill(node)
+    cluster.wipe(node)
+    cluster.start(node)
+
+
 @pytest.fixture
 def snapshots(monkeypatch: pytest.MonkeyPatch) -> dict[int, list[tuple[int, int]]]:
     """The index and size of each snapshot that the nodes have taken of the service."""
@@ -85,9 +100,7 @@ def test_node_that_needs_evicted_entries_gets_a_new_snapshot(protocol: str) -> N
     write(cluster, 2, 6)
     assert evicted_index(cluster, leader) > group_of(cluster, leader).snapshot_index == 0
     wiped = (leader + 1) % 3
-    cluster.kill(wiped)
-    cluster.wipe(wiped)
-    cluster.start(wiped)
+    restart_wiped(cluster, wiped)
     cluster.wait_for(lambda: (cluster.is_serving(wiped) and len(cluster.store_digests()) == 1) or None)
     assert group_of(cluster, leader).snapshot_index > 0
 
@@ -117,31 +130,36 @@ def test_failed_snapshot_is_retried_soon_if_a_peer_needs_it(monkeypatch: pytest.
 
     monkeypatch.setattr(store, "create", fail_once)
     wiped = (leader + 1) % 3
-    cluster.kill(wiped)
-    cluster.wipe(wiped)
-    cluster.start(wiped)
+    restart_wiped(cluster, wiped)
     cluster.wait_for(lambda: cluster.is_serving(wiped) or None, snapshotter.RETRY_DELAY_MS / 2_000)
 
 
-def test_leader_without_space_for_a_snapshot_lets_another_node_send_it() -> None:
-    cluster = ZooKeeperCluster(limits=SMALL_CACHE)
+@pytest.mark.parametrize("node_count", [3, 5])
+def test_leadership_reaches_the_only_node_with_space_for_a_snapshot(node_count: int) -> None:
+    cluster = ZooKeeperCluster(node_count, limits=SMALL_CACHE)
     leader = cluster.start_all()
-    write(cluster, 150, 20)
-    assert evicted_index(cluster, leader) > group_of(cluster, leader).snapshot_index
-    disk = cluster.disks[leader]
-    disk.capacity_bytes = disk.used_bytes() + 50 * VALUE_BYTES
-    wiped = (leader + 1) % 3
-    cluster.kill(wiped)
-    cluster.wipe(wiped)
-    cluster.start(wiped)
+    *full, with_space, wiped = sorted(cluster.nodes.keys() - {leader})
+    evict_and_limit_space(cluster, [leader, *full])
+    restart_wiped(cluster, wiped)
     cluster.wait_for(lambda: cluster.is_serving(wiped) or None)
-    assert cluster.leader() != leader
+    assert cluster.leader() == with_space
+    assert cluster.nodes[leader]._monitor.metrics.leader_transfers["full"] == 1
 
 
-@pytest.mark.parametrize("is_requested", [False, True])
-def test_snapshot_is_paced_by_the_writes_unless_it_was_requested(
-    monkeypatch: pytest.MonkeyPatch, is_requested: bool
-) -> None:
+def test_operator_is_told_if_no_node_has_space_for_a_snapshot(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = ZooKeeperCluster(limits=SMALL_CACHE)
+    cluster.start_all()
+    evict_and_limit_space(cluster, [0, 1])
+    restart_wiped(cluster, 2)
+    cluster.wait_for(lambda: caplog.text.count("node 2 cannot catch up") >= 2 or None)
+    write(cluster, 1, 1, [0, 1])
+    assert not cluster.is_serving(2)
+    cluster.disks[0].capacity_bytes = None
+    cluster.wait_for(lambda: cluster.is_serving(2) or None, 60)
+
+
+@pytest.mark.parametrize("cause", ["routine", "request", "backup"])
+def test_only_a_routine_snapshot_is_paced_by_the_writes(monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     monkeypatch.setattr(snapshotter, "MIN_PACED_BYTES_PER_S", 1)
     monkeypatch.setattr(snapshotter, "PACING_DELAY_S", 0.1)
     cluster, znodes = ZooKeeperCluster(1), 200
@@ -164,13 +182,15 @@ def test_snapshot_is_paced_by_the_writes_unless_it_was_requested(
             return cluster.simulation.now_s - start_s
 
     async def start_snapshot() -> None:
-        if is_requested:
+        if cause == "request":
             node.snapshotter.request_all()
+        elif cause == "backup":
+            await node.operations.backup(None)
         else:
             node.snapshotter.start(group)
 
     monkeypatch.setattr(node.snapshotter, "_scheduler", SimpleNamespace(turn=slow_turn))
-    assert (cluster.run(time_snapshot()) < 0.8) is is_requested
+    assert (cluster.run(time_snapshot()) < 0.8) is (cause != "routine")
 
 
 def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,9 +200,7 @@ def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: py
     write(cluster, 2, 6)
     wiped, rewrites = (leader + 1) % 3, list[int]()
     monkeypatch.setattr(snapshotter.Snapshotter, "_start_install", lambda *_: None)
-    cluster.kill(wiped)
-    cluster.wipe(wiped)
-    cluster.start(wiped)
+    restart_wiped(cluster, wiped)
     cluster.wait_for(lambda: ((group := cluster.group(wiped)) is not None and group.is_installing()) or None)
     wal = cluster.nodes[wiped]._wal
     monkeypatch.setattr(wal, "rewrite_entries", rewrites.append)
