@@ -31,14 +31,19 @@ def write_until_evicted(leader: Node) -> None:
     with connect(leader) as objects:
         for key in KEYS:
             objects.run(bank.transfer, "source", key, 1)
-    # The followers send their checksums together with their applied indexes.
-    checks = group_status(leader)["corruption_checks"]
-    eventually(lambda: group_status(leader)["corruption_checks"] > checks + 1, "the followers have reported")
+        checks = group_status(leader)["corruption_checks"]
+
+        def have_followers_reported() -> bool:
+            # They send their checksums together with their applied indexes, but only while the log grows.
+            objects.run(bank.transfer, "source", "other", 1)
+            return bool(group_status(leader)["corruption_checks"] > checks + 1)
+
+        eventually(have_followers_reported, "the followers have reported their applied indexes")
 
 
 def read_balances(node: Node) -> dict[str, int]:
     with connect(node) as objects:
-        return {account.key: account.money for account in objects.list(bank.Account) if account.money > 0}
+        return {account.key: account.money for account in objects.list(bank.Account) if account.key in KEYS}
 
 
 def group_status(node: Node) -> Mapping[str, Any]:
