@@ -183,6 +183,17 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
+        "snapshot_loses_term_of_evicted_entry",
+        "Eviction changes nothing on disk: a snapshot whose last entry has been evicted is recorded with term 0",
+        (
+            Change(
+                "quorate.consensus.common.state",
+                "assert self.log.term_at(index) in (term, None), (index, term)",
+                "term = self.log.term_at(index) or 0",
+            ),
+        ),
+    ),
+    Mutant(
         "stores_compared_at_different_indexes",
         "Identical replicas are never reported as diverged: stores are hashed at different indexes",
         (
