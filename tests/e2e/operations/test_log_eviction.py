@@ -47,7 +47,8 @@ def read_balances(node: Node) -> dict[str, int]:
 
 
 def group_status(node: Node) -> Mapping[str, Any]:
-    return next(group for group in node.require_status().raw["groups"] if group["name"] == "objects")
+    groups: list[Mapping[str, Any]] = node.require_status().raw["groups"]
+    return next(group for group in groups if group["name"] == "objects")
 
 
 def test_wiped_node_catches_up_and_reshard_succeeds_after_eviction(make_cluster: MakeCluster) -> None:
