@@ -88,7 +88,7 @@ class ChunkedMessage:
                 self.held_bytes += len(encoded) - part.held_bytes
                 parts[0] = part = encoded
             is_whole = not self._offset and len(part) <= remaining_bytes
-            if slices and not is_whole:
+            if remaining_bytes < CHUNK_BYTES and not is_whole:
                 break  # A chunk that consists of one whole part needs no copy.
             part_slice = part if is_whole else memoryview(part)[self._offset : self._offset + remaining_bytes]
             slices.append(part_slice)

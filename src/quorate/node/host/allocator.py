@@ -1,4 +1,4 @@
-"""Keeps glibc's allocator from returning memory to the kernel in ways that slow down or stall a node.
+"""Controls when glibc's allocator returns memory to the kernel, because doing so slows down or stalls a node.
 
 Only `quorate node` does this, because it affects the whole process. Other allocators are left as they are.
 """
@@ -8,13 +8,36 @@ from __future__ import annotations
 import logging
 import mmap
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from quorate.node.host.memory_limit import read_anonymous_bytes
 
 _log = logging.getLogger(__name__)
 
 HEAP_BUFFER_BYTES: Final = 4 << 20
 """Buffers up to this size, such as log entries and pages of keys, should reuse memory that is already mapped."""
+TRIM_GROWTH: Final = 1.1
+
+
+class HeapTrimmer:
+    """Returns the free pages of glibc's heap to the kernel whenever the process has grown by `TRIM_GROWTH`.
+
+    A trim is slow only if the heap has many free pages, and a process that can reuse those does not grow. It cannot
+    reuse them if small values replace large ones, because Python keeps objects of up to 512 bytes in its own arenas.
+    """
+
+    def __init__(self) -> None:
+        self._trimmed_bytes = read_anonymous_bytes()
+
+    def trim_if_grown(self) -> None:
+        if read_anonymous_bytes() > TRIM_GROWTH * self._trimmed_bytes:
+            with suppress(ImportError, AttributeError):  # Python may be built without ctypes, or not on glibc.
+                import ctypes
+
+                ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+            self._trimmed_bytes = read_anonymous_bytes()
 
 
 def tune_allocator() -> None:

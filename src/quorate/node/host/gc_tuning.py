@@ -8,7 +8,7 @@ A collection takes about 0.2 microseconds per object, and a node may hold millio
    not depend on the size of the store.
 3. Frozen objects are still freed by reference counting, but a cycle that dies after it was frozen needs a full
    collection.  That is the only pause that grows with the heap, so it becomes rarer as it gets longer.  A long one
-   runs only if the memory has grown, and the node first transfers its leadership, so that the cluster keeps serving.
+   waits for the heap to grow, and the node first transfers its leadership, so that the cluster keeps serving.
 
 Only `quorate node` does this.  The objects worker and nodes embedded in an application use Python's default collector.
 So does a node on an untested interpreter, whose generations may differ. `bench/gc_pauses.py` measures the pauses.
@@ -19,12 +19,13 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from quorate.common.runtime.interpreter import is_tested_interpreter
-from quorate.node.host.memory_limit import read_anonymous_bytes
+from quorate.node.host.allocator import HeapTrimmer
 
 GEN0_THRESHOLD: Final = 25_000
 GEN1_THRESHOLD: Final = 2
@@ -38,8 +39,9 @@ SHORT_PAUSE_S: Final = 0.03
 MIN_FULL_INTERVAL_S: Final = 60.0
 MAX_FULL_INTERVAL_S: Final = 3_600.0
 LONG_PAUSE_S: Final = 0.1
-MIN_MEMORY_GROWTH: Final = 1.1
-"""A full collection that takes at least `LONG_PAUSE_S` waits until the memory has grown by this factor."""
+MIN_HEAP_GROWTH: Final = 1.1
+MAX_POSTPONEMENT_S: Final = 86_400.0
+"""A collection that takes `LONG_PAUSE_S` waits until the number of objects has grown by that factor, or this long."""
 
 
 def tune_collector() -> None:
@@ -64,8 +66,9 @@ class GcScheduler:
         self._cpu_clock = cpu_clock
         self._full_pause_s = 0.0
         """Expected duration of a full collection: that of the last one, plus the cost of everything frozen since."""
-        self._memory_bytes = 0
-        """The memory of the process after the last full collection."""
+        self._block_count = 0
+        """The number of allocated blocks after the last full collection."""
+        self._trimmer = HeapTrimmer()
         self._jitter = random.uniform(0.8, 1.0)
         """Keeps nodes that were started together from pausing at the same time."""
 
@@ -74,16 +77,19 @@ class GcScheduler:
         if not is_tested_interpreter():
             return
         loop = asyncio.get_running_loop()
-        last_old_s = last_full_s = loop.time()
+        last_old_s = last_full_s = last_considered_s = loop.time()
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             has_promoted = gc.get_count()[2] > 0
-            if loop.time() - last_full_s >= self._full_interval_s() and self._is_full_collection_worthwhile():
-                await self._before_pause(self._full_pause_s)
-                self.collect_all()
-                last_old_s = last_full_s = loop.time()
+            if loop.time() - last_considered_s >= self._full_interval_s():
+                if not self._can_postpone(loop.time() - last_full_s):
+                    await self._before_pause(self._full_pause_s)
+                    self.collect_all()
+                    last_old_s = last_full_s = loop.time()
+                last_considered_s = loop.time()
             elif has_promoted or loop.time() - last_old_s >= OLD_INTERVAL_S:
                 self.collect_unfrozen()
+                self._trimmer.trim_if_grown()
                 last_old_s = loop.time()
             else:
                 collect_young_if_large()
@@ -102,10 +108,15 @@ class GcScheduler:
         gc.unfreeze()
         self._full_pause_s = self._collect()
         gc.freeze()
-        self._memory_bytes = read_anonymous_bytes()
+        self._block_count = sys.getallocatedblocks()
 
-    def _is_full_collection_worthwhile(self) -> bool:
-        return self._full_pause_s < LONG_PAUSE_S or read_anonymous_bytes() >= MIN_MEMORY_GROWTH * self._memory_bytes
+    def _can_postpone(self, since_full_s: float) -> bool:
+        """Return whether a full collection would be long, and would probably free little."""
+        return (
+            self._full_pause_s >= LONG_PAUSE_S
+            and since_full_s < MAX_POSTPONEMENT_S * self._jitter
+            and sys.getallocatedblocks() < MIN_HEAP_GROWTH * self._block_count
+        )
 
     def _collect(self) -> float:
         started_s = self._cpu_clock()

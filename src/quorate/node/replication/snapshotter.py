@@ -394,7 +394,8 @@ class Snapshotter:
 
     def request(self, group: ReplicatedGroup, index: int) -> None:
         """Request a snapshot that reaches at least `index`. No snapshot is paced until it has been taken."""
-        self._requested[group.group_id] = max(index, self._requested.get(group.group_id, 0))
+        if self._is_running(group):
+            self._requested[group.group_id] = max(index, self._requested.get(group.group_id, 0))
 
     def request_if_evicted(self, group: ReplicatedGroup) -> bool:
         """Request a snapshot and return True if entries after the group's newest snapshot are no longer in memory."""

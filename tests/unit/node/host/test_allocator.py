@@ -1,4 +1,4 @@
-"""Tests that decoding etcd requests does not make protobuf trim the heap of a node."""
+"""Tests when a node's heap is trimmed, in separate processes with a fragmented heap."""
 
 from __future__ import annotations
 
@@ -8,26 +8,33 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has malloc_trim")
+
 PROGRAM = """
-import sys
 from quorate.net.wire.etcd.etcd_pb2 import PutRequest
-from quorate.node.host.allocator import tune_allocator
+from quorate.node.host.allocator import HeapTrimmer, tune_allocator
 from quorate.node.host.memory_limit import read_anonymous_bytes
 
-if sys.argv[1] == "True":
-    tune_allocator()
 values = [b"x" * size for size in [64 << 10] * 1_024]
 del values[::2]
+{setup}
 before_bytes = read_anonymous_bytes()
-for _ in range(20_000):
-    assert PutRequest.FromString(b"\\x0a\\x01k").key == b"k"
+{action}
 print(before_bytes - read_anonymous_bytes())
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has malloc_trim")
-@pytest.mark.parametrize("is_tuned", [False, True])
-def test_protobuf_trims_the_heap_unless_the_allocator_is_tuned(is_tuned: bool) -> None:
-    """If the untuned case fails, protobuf no longer trims the heap, and the workaround can be removed."""
-    released_bytes = int(subprocess.check_output([sys.executable, "-c", PROGRAM, str(is_tuned)]))
-    assert (released_bytes < 16 << 20) == is_tuned
+def releases_memory(setup: str, action: str) -> bool:
+    return int(subprocess.check_output([sys.executable, "-c", PROGRAM.format(setup=setup, action=action)])) > 8 << 20
+
+
+def test_protobuf_trims_the_heap_unless_the_allocator_is_tuned() -> None:
+    action = "for _ in range(20_000): PutRequest(key=b'k')"
+    assert releases_memory("", action), "protobuf no longer trims the heap, so the workaround can be removed"
+    assert not releases_memory("tune_allocator()", action)
+
+
+@pytest.mark.parametrize(("value_bytes", "is_trimmed"), [(400, True), (4_000, False)])
+def test_heap_is_trimmed_only_if_new_values_cannot_reuse_it(value_bytes: int, is_trimmed: bool) -> None:
+    setup = f"trimmer = HeapTrimmer(); new = [b'x' * n for n in [{value_bytes}] * {(15 << 20) // value_bytes}]"
+    assert releases_memory(setup, "trimmer.trim_if_grown()") == is_trimmed

@@ -76,9 +76,9 @@ def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
 
 
 @pytest.mark.usefixtures("manual_gc")
-def test_long_collection_waits_for_the_memory_to_grow(monkeypatch: pytest.MonkeyPatch) -> None:
-    memory_bytes, announced = [1_000], list[float]()
-    monkeypatch.setattr("quorate.node.host.gc_tuning.read_anonymous_bytes", lambda: memory_bytes[-1])
+def test_long_collection_waits_for_the_heap_to_grow(monkeypatch: pytest.MonkeyPatch) -> None:
+    block_counts, announced = [1_000], list[float]()
+    monkeypatch.setattr("sys.getallocatedblocks", lambda: block_counts[-1])
     monkeypatch.setattr("quorate.node.host.gc_tuning.MAX_FULL_INTERVAL_S", 5)
 
     async def before_pause(pause_s: float) -> None:
@@ -90,9 +90,12 @@ def test_long_collection_waits_for_the_memory_to_grow(monkeypatch: pytest.Monkey
         running = asyncio.create_task(scheduler.run())
         await asyncio.sleep(20)
         assert not announced
-        memory_bytes.append(1_200)
+        block_counts.append(1_200)
         await asyncio.sleep(20)
         assert len(announced) == 1
+        monkeypatch.setattr("quorate.node.host.gc_tuning.MAX_POSTPONEMENT_S", 30)
+        await asyncio.sleep(20)
+        assert len(announced) == 2
         running.cancel()
 
     simulation = Simulation()

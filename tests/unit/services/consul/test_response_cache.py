@@ -59,6 +59,20 @@ def test_distinct_queries_stay_within_the_budget() -> None:
     cluster = Cluster(node_count=1)
     budget = cluster.frontend(0).backend.config.memory.for_use(CACHE)
     budget.limit_bytes = 5_000
+    register(cluster, "n")
     for number in range(20):
-        assert cluster.get(f"{HEALTH}{number}").json == []
+        assert cluster.get(f"{HEALTH}?unique={number}").json
     assert 0 < budget.used_bytes <= budget.limit_bytes
+
+
+def test_each_permitted_token_has_one_entry() -> None:
+    cluster = secured_cluster(1)
+    budget = cluster.frontend(0).backend.config.memory.for_use(CACHE)
+    register(cluster, "n")
+    assert cluster.get(HEALTH).json == [] and budget.used_bytes == 0
+    cluster.get(HEALTH, headers=ROOT)
+    entry_bytes = budget.used_bytes
+    token = create_token(cluster, RULES)  # Its new policy invalidates the entry.
+    for headers in (ROOT, {"x-consul-token": token["SecretID"]}):
+        cluster.get(HEALTH, headers=headers)
+    assert round(budget.used_bytes / entry_bytes) == 2

@@ -6,10 +6,11 @@ from random import Random
 
 import pytest
 
-from quorate.net.grpc.chunked_message import CHUNK_BYTES
+from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.range_cache import MAX_CACHE_BYTES, RangeCache
+from quorate.services.etcd.mvcc.response_parts import MAX_EAGER_BYTES
 from quorate.services.etcd.store.store import EtcdStore
 from tests.support.etcd.store_helpers import apply, put, read
 
@@ -48,3 +49,18 @@ def test_cache_is_bounded() -> None:
     for key in KEYS:
         cache.add(KeyVersion(key, value, 1, 1, 1, 0))
         assert len(cache.fields) <= 100
+
+
+@pytest.mark.parametrize(("limit", "range_count"), [(10, 10), (60, 1)])
+def test_large_response_does_not_hold_copies_of_all_its_values(limit: int, range_count: int) -> None:
+    store = EtcdStore()
+    for number in range(1_000):
+        put(store, b"%03d" % number, bytes(60_000 if number < 60 else 0))
+    operation = pb.RequestOp(request_range=pb.RangeRequest(key=b"0", range_end=b"1", limit=limit))
+    response = store.txn(pb.TxnRequest(success=[operation] * range_count))
+    response.finish()
+    assert response.held_bytes < 2 * MAX_EAGER_BYTES < response.size_bytes
+
+
+def test_empty_part_does_not_end_a_response() -> None:
+    assert len(ChunkedMessage([b"", bytes(CHUNK_BYTES + 1)]).read_all()) == CHUNK_BYTES + 1

@@ -68,7 +68,8 @@ def read_instances(request: Request, index_key: bytes, name: str, items: Callabl
 
         def build(listing: Listing) -> Steps[Any]:
             body = yield from listing.respond(items(listing))
-            if isinstance(body, msgspec.Raw):
+            # A client without permissions gets empty lists, which must not evict the responses of others.
+            if isinstance(body, msgspec.Raw) and len(body) > len(b"[]"):
                 cache.put(key, indexes, body)
             return body
 

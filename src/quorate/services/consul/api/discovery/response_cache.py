@@ -6,6 +6,7 @@ has been resolved, and a response is reused only while the index of its result i
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -52,7 +53,7 @@ class ResponseCache(Component):
         """Store a body. At least one of `indexes` must change whenever the response to the same request would."""
         if key in self._entries:
             self._remove(key)
-        size_bytes = ENTRY_OVERHEAD_BYTES + sum(map(len, key)) + len(body)
+        size_bytes = ENTRY_OVERHEAD_BYTES + sum(map(sys.getsizeof, key)) + len(body)
         self._entries[key] = _Entry(indexes, body, size_bytes)
         self._budget.charge(size_bytes)
         while self._budget.is_exceeded:
