@@ -17,7 +17,7 @@ trigger a transfer.
 **Disk.** An fsync in a thread does not block heartbeats, so followers never detect a hanging disk, and the slow leader
 stays in place. The detector measures how long another voter has had entries on disk that this node is still syncing.
 The leader transfers if that adds up to more than half of the last 10 s. It transfers immediately if another voter is
-ahead and the current fsync has taken longer than both T/2 and twice the slowest one in the last 10 s, because then the
+ahead and the current fsync has taken longer than both 2 T and twice the slowest one in the last 10 s, because then the
 disk is hanging. If all disks are equally slow, the nodes take turns being behind, and none transfers.
 
 **Hung disk.** The disk counts as hung once an fsync in a thread has been running for 5 s, or for 2 T if that is longer.
@@ -104,6 +104,10 @@ class StallDetector:
         self._metrics = metrics
         self.slow_ms: Final = election_timeout_ms / 4
         self.dangerous_ms: Final = election_timeout_ms / 2
+        self._overdue_sync_ms: Final = 2 * election_timeout_ms
+        """Followers would replace a silent leader by then. While snapshots are written or deleted, single fsyncs of a
+        healthy disk took up to 280 ms, and a transfer would only have added to that delay.
+        """
         self.hung_ms: Final = max(MIN_HUNG_DISK_MS, 2 * election_timeout_ms)
         self.is_probe_in_flight = False
         self._disk_silent_ms = 0.0
@@ -256,7 +260,7 @@ class StallDetector:
         if not (self.is_sync_in_flight and is_peer_ahead):
             return None
         longest_ms = max([duration_ms for _, duration_ms, _ in self._slow_syncs], default=0.0)
-        if self._sync_elapsed_ms > max(self.dangerous_ms, 2 * longest_ms):
+        if self._sync_elapsed_ms > max(self._overdue_sync_ms, 2 * longest_ms):
             return TransferAdvice(
                 StallCause.DISK, f"a WAL fsync has not finished after {format_ms(self._sync_elapsed_ms)}"
             )

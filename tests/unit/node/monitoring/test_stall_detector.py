@@ -211,12 +211,12 @@ def test_two_long_inline_syncs_trigger_a_transfer_with_cause_disk() -> None:
 def test_overdue_sync_triggers_a_transfer_only_if_peers_progress() -> None:
     harness = DetectorHarness()
     harness.detector.on_sync_started(harness.now_ms)
-    harness.run_for(200)
+    harness.run_for(800)
     assert harness.advice() is None
     harness.run_for(50)
-    assert harness.advice() == TransferAdvice(StallCause.DISK, "a WAL fsync has not finished after 250 ms")
+    assert harness.advice() == TransferAdvice(StallCause.DISK, "a WAL fsync has not finished after 850 ms")
     assert harness.advice(peers_progressing=False) is None
-    harness.detector.on_sync_finished(harness.now_ms, 250)
+    harness.detector.on_sync_finished(harness.now_ms, 850)
     assert harness.advice() is None
 
 
