@@ -27,6 +27,7 @@ def test_default_limits_in_mib() -> None:
         "writes": 256,
         "responses": 128,
         "requests": 32,
+        "cache": 32,
         "reads": 16,
     }
 
