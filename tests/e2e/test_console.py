@@ -369,10 +369,19 @@ def test_kazoo_semaphore_waiters_are_not_holders(operator: Page, kazoo: Any) -> 
 
 
 @pytest.mark.needs("javac", *JARS)
-def test_curator_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page, start_holder: Any) -> None:
+def test_curator_semaphore_waiters_are_not_holders(
+    up: UpCommand, operator: Page, start_holder: Any, tmp_path: Path
+) -> None:
     program = ROOT / "tests" / "compat" / "zookeeper" / "CuratorSemaphore.java"
     command = [*JAVA, str(program), f"127.0.0.1:{up.ports['zookeeper']}", "/curator", "2"]
-    check_semaphore(operator, "/curator", lambda owner: start_holder([*command, owner]), OWNERS)
+
+    def contend(owner: str) -> Any:
+        # Java first compiles the program, which must not count against the time that the page has to update.
+        release = start_holder([*command, owner, str(tmp_path / owner)])
+        eventually((tmp_path / owner).exists, f"the client of {owner} has connected", 120)
+        return release
+
+    check_semaphore(operator, "/curator", contend, OWNERS)
 
 
 def test_consul_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page, start_holder: Any) -> None:
