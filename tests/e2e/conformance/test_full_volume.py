@@ -50,13 +50,12 @@ def test_full_volume_allows_a_backup_and_recovers_after_deletions(
         log_start = len(driver.node.log_text())
         while can_write(client, key := f"key-{len(keys)}"):
             keys.append(key)
-        # A volume can also be full only until the next snapshot has truncated the WAL.
-        log = driver.node.log_text()
+        # A volume can also be full only until a snapshot has truncated the WAL, or a failed one has been deleted.
+        is_full, log = driver.node.require_status().disk_full, driver.node.log_text()
         attempts = re.findall(r"snapshotter: .*(could not be taken|took a snapshot)", log)
-        return attempts[-1:] == ["could not be taken"] and len(log) == log_start
+        return is_full and attempts[-1:] == ["could not be taken"] and len(log) == log_start
 
     eventually(is_full_for_good, "writes are rejected and no snapshot fits")
-    assert driver.node.require_status().disk_full
 
     saved = driver.cluster.command("snapshot", "save", str(tmp_path / "backup.quorate"))
     assert saved.returncode == 0, saved.stderr
