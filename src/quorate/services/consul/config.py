@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
+from quorate.services.consul.dns.settings import MAX_RECORD_LIMIT, MAX_TTL_S, DnsSettings, parse_recursor
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting
 
@@ -38,6 +39,24 @@ class ConsulConfig(ServiceConfig):
     """The hosts that HTTP and TCP checks may connect to: addresses, CIDR networks, names and `*.domain` patterns. An
     empty list allows every host that `[outbound]` allows.
     """
+    dns_domain: str = "consul"
+    """The DNS domain of the catalog's nodes and services."""
+    dns_alt_domain: str = ""
+    """A second DNS domain with the same contents."""
+    dns_recursors: tuple[str, ...] = ()
+    """The name servers that resolve other domains, as `IP` or `IP:PORT`. They are tried in order. Without any, queries
+    for other domains are refused.
+    """
+    dns_node_ttl_s: int = int_setting(0, 0, MAX_TTL_S)
+    """Seconds for which DNS clients may cache the records of a node."""
+    dns_service_ttl_s: tuple[str, ...] = ()
+    """Seconds for which DNS clients may cache the records of a service, such as `["web=30", "db-*=10", "*=5"]`. The
+    service's own name takes precedence, and then the longest prefix. Other services have a TTL of 0.
+    """
+    dns_only_passing: bool = False
+    """Whether DNS omits instances with a `warning` check, in addition to those with a `critical` one."""
+    dns_a_record_limit: int = int_setting(0, 0, MAX_RECORD_LIMIT)
+    """The maximum number of addresses in a DNS answer for a service, or 0 for no limit. SRV records are not limited."""
     dns_enable_truncate: bool = False
     """Whether a UDP response that omits answers has the TC flag, which makes clients repeat the query over TCP."""
     acl_enabled: bool = False
@@ -57,7 +76,38 @@ class ConsulConfig(ServiceConfig):
     def agent_name(self, node: int) -> str:
         return self.node_name or ("quorate" if self.shared_agent else f"node-{node}")
 
+    def dns_settings(self) -> DnsSettings:
+        return DnsSettings(
+            domain=self.dns_domain,
+            alt_domain=self.dns_alt_domain,
+            node_ttl_s=self.dns_node_ttl_s,
+            service_ttl_s=self._service_ttls(),
+            enable_truncate=self.dns_enable_truncate,
+            only_passing=self.dns_only_passing,
+            a_record_limit=self.dns_a_record_limit,
+        )
+
+    def recursor_addresses(self) -> list[tuple[str, int]]:
+        return [parse_recursor(text) for text in self.dns_recursors]
+
+    def _service_ttls(self) -> dict[str, int]:
+        pairs = [text.rpartition("=") for text in self.dns_service_ttl_s]
+        if not all(pattern and seconds.strip().isdecimal() for pattern, _, seconds in pairs):
+            raise ValueError('must list items of the form "SERVICE=SECONDS", such as "*=5"')
+        return {pattern.strip(): int(seconds) for pattern, _, seconds in pairs}
+
     def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        dns_checks: list[tuple[str, object, Callable[[], object]]] = [
+            ("domain", self.dns_domain, lambda: DnsSettings(domain=self.dns_domain)),
+            ("alt_domain", self.dns_alt_domain, lambda: DnsSettings(alt_domain=self.dns_alt_domain)),
+            ("service_ttl_s", list(self.dns_service_ttl_s), lambda: DnsSettings(service_ttl_s=self._service_ttls())),
+            ("recursors", list(self.dns_recursors), self.recursor_addresses),
+        ]
+        for key, value, check in dns_checks:
+            try:
+                check()
+            except ValueError as error:
+                yield f"consul.dns_{key}", value, str(error)
         if self.acl_default_policy not in ("allow", "deny"):
             yield "consul.acl_default_policy", self.acl_default_policy, 'must be "allow" or "deny"'
         secret = self.acl_management_token

@@ -23,7 +23,7 @@ from quorate.services.consul.api.routes import Router
 from quorate.services.consul.backend import Backend, Component, PendingWrite
 from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.dns.service import DnsService
+from quorate.services.consul.dns.service import DnsListener, DnsService
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store.restore import ResumeProbes
@@ -49,7 +49,8 @@ class ConsulFrontend:
         checks = CheckRunner(backend, timers)
         config.quota.measure = lambda: store.size_bytes + checks.memory_bytes
         self._components += [timers, Liveness(backend, timers), checks, TombstoneCollector(backend)]
-        self._components.append(DnsService(backend, access_control.dns_authorizer))
+        dns = DnsService(backend, access_control.dns_authorizer)
+        self._components += [dns, DnsListener(backend, dns.ask, dns.settings, settings.recursor_addresses())]
         self._components += [SessionTimers(backend), LeaderTransfer(backend), snapshot.RestoreTimer(backend, timers)]
         self.router: Final = Router(backend)
         options = HttpOptions(
@@ -96,7 +97,7 @@ class ConsulFrontend:
 
     @property
     def dns_port(self) -> int:
-        return self.backend.component(DnsService).server.port
+        return self.backend.component(DnsListener).server.port
 
     async def enable_outbound(self) -> bool:
         try:

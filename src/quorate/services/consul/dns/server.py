@@ -1,9 +1,8 @@
 """Serves DNS queries over UDP and TCP on one address.
 
-Every query is a scheduler job, and all queries of a transport share one flow, so a flood cannot delay heartbeats or the
-HTTP API. Memory is bounded too. Beyond `MAX_PENDING_DATAGRAMS`, the host with the most loses a datagram, which its
-resolver retries. A TCP connection carries one query at a time, and at `MAX_CONNECTIONS` the oldest connection of the
-host with the most makes room for a new one.
+The number of queries in progress is bounded. Beyond `MAX_PENDING_DATAGRAMS`, the host with the most loses a datagram,
+which its resolver retries. A TCP connection carries one query at a time, and at `MAX_CONNECTIONS` the oldest connection
+of the host with the most makes room for a new one.
 """
 
 from __future__ import annotations
@@ -12,17 +11,14 @@ import asyncio
 import contextlib
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
-from quorate.common.runtime.scheduler import Job, Priority
-from quorate.common.runtime.steps import Steps
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.services.consul.dns.messages import MAX_QUERY_BYTES, MAX_UDP_BYTES
 
-MAX_QUERY_BYTES: Final = 1024
-"""A question has at most 259 bytes. The limit bounds the time that parsing a hostile message takes."""
 MAX_PENDING_DATAGRAMS: Final = 256
 MAX_CONNECTIONS: Final = 64
 FREE_PORT_RETRIES: Final = 5
@@ -60,6 +56,8 @@ class UdpSocket:
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
             self._socket.setblocking(False)
+            if self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < MAX_UDP_BYTES:  # 9216 on macOS
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_UDP_BYTES)
             if address[0] == "::":
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # As asyncio does for TCP.
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
@@ -101,17 +99,18 @@ class UdpSocket:
 class DnsServer:
     """Passes each query to `respond`, with whether it came over TCP, and sends the response if there is one."""
 
-    def __init__(self, respond: Callable[[bytes, bool], Steps[bytes | None]], input_scheduler: InputScheduler) -> None:
+    def __init__(
+        self, respond: Callable[[bytes, bool], Awaitable[bytes | None]], input_scheduler: InputScheduler
+    ) -> None:
         self.query_count = 0
         self.dropped_count = 0
         self._respond = respond
-        self._scheduler = input_scheduler.scheduler
         self._listener = Listener(self._create_protocol, input_scheduler, TCP_TIMEOUT_S)
         self._udp: UdpSocket | None = None
         self._is_open = False
         self._datagrams: FairShare[int] = FairShare()
         """The pending UDP queries, each with the `query_count` at its arrival."""
-        self._datagram_jobs: dict[int, Job] = {}
+        self._datagram_tasks: dict[int, asyncio.Task[None]] = {}
         self._connections: FairShare[asyncio.StreamWriter] = FairShare()
 
     @property
@@ -143,6 +142,8 @@ class DnsServer:
         self._listener.close()
         if self._udp is not None:
             self._udp.close()
+        for task in self._datagram_tasks.values():
+            task.cancel()
         for writer in self._connections.holders():
             writer.transport.abort()
 
@@ -156,18 +157,19 @@ class DnsServer:
             if (victim := self._datagrams.find_victim(client)) is None:
                 return
             self._datagrams.remove(victim)
-            self._datagram_jobs.pop(victim).cancel()
+            self._datagram_tasks.pop(victim).cancel()
         self.query_count += 1
         self._datagrams.add(self.query_count, client)
-        steps = self._serve_datagram(self.query_count, data, route)
-        self._datagram_jobs[self.query_count] = self._scheduler.spawn(steps, Priority.FOREGROUND, self)
+        self._datagram_tasks[self.query_count] = asyncio.create_task(
+            self._serve_datagram(self.query_count, data, route)
+        )
 
-    def _serve_datagram(self, number: int, query: bytes, route: Route) -> Steps[None]:
+    async def _serve_datagram(self, number: int, query: bytes, route: Route) -> None:
         try:
-            response = yield from self._respond(query, False)
+            response = await self._respond(query, False)
         finally:
             self._datagrams.remove(number)
-            self._datagram_jobs.pop(number, None)
+            self._datagram_tasks.pop(number, None)
         if response is not None and self._udp is not None and not self._udp.send(response, route):
             self.dropped_count += 1
 
@@ -197,7 +199,7 @@ class DnsServer:
                 return False
             query = await reader.readexactly(size)
             self.query_count += 1
-            response = await self._scheduler.run(self._respond(query, True), Priority.FOREGROUND, self._listener)
+            response = await self._respond(query, True)
             if response is None or writer.is_closing():
                 return False
             writer.write(len(response).to_bytes(2) + response)

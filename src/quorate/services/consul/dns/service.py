@@ -1,29 +1,120 @@
-"""The frontend component that starts and stops the DNS listener, and resolves its queries from the catalog."""
+"""The two stages that answer a DNS query.
+
+`DnsListener` owns the sockets and contacts the recursors. It runs on servers and on client agents. `DnsService` answers
+from the catalog, so it runs only on servers. It does no I/O, and can therefore safely use a client agent's settings.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from time import perf_counter
+from typing import Final, TypeVar
 
-from dns.name import Name
+from dns.flags import RA
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
+from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import STEP_ITEMS, Steps
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.backend import Backend, Component
-from quorate.services.consul.dns.messages import Resolution, respond
+from quorate.services.consul.dns.messages import (
+    HEADER,
+    RECORD_WORK,
+    Query,
+    Resolution,
+    code_of,
+    decode_query,
+    encode_empty,
+    encode_response,
+)
+from quorate.services.consul.dns.recursion import Forwarder, decode_answers, starts_with_alias
 from quorate.services.consul.dns.server import DnsServer
-from quorate.services.consul.dns.zone import Lookup
+from quorate.services.consul.dns.settings import DnsSettings
+from quorate.services.consul.dns.zone import Lookup, find_domain, is_reverse_lookup
+from quorate.services.consul.errors import ConsulError
+
+T = TypeVar("T")
+
+LARGE_RESPONSE_BYTES: Final = 8192
+MAX_LARGE_LOOKUPS: Final = 32
+"""A lookup holds about 100 times the size of its response in memory. While this many are in progress for larger
+responses, further UDP responses are limited to `LARGE_RESPONSE_BYTES`.
+"""
 
 
 class DnsService(Component):
-    """Serves DNS on `listen.dns`. A query carries no token, so it has the permissions of `default_authorizer()`."""
+    """Answers queries from this server's copy of the catalog."""
 
     def __init__(self, backend: Backend, default_authorizer: Callable[[], Authorizer]) -> None:
         super().__init__(backend)
+        self.settings: Final = backend.settings.dns_settings()
         self._default_authorizer = default_authorizer
+        self._large_lookups = 0
+
+    def ask(self, query: bytes, is_tcp: bool) -> Awaitable[bytes | None]:
+        """Answer a query from this server's listener, which has the permissions of `default_authorizer()`.
+
+        All queries of a transport share one flow, so a flood cannot delay heartbeats or the HTTP API.
+        """
+        return self.backend.config.scheduler.run(self._answer_own(query, is_tcp), Priority.FOREGROUND, (self, is_tcp))
+
+    def _answer_own(self, query: bytes, is_tcp: bool) -> Steps[bytes | None]:
+        while self.backend.store.is_applying:
+            yield STEP_ITEMS
+        return (yield from self.answer(query, is_tcp, self.settings, self._default_authorizer()))
+
+    def answer(self, query: bytes, is_tcp: bool, settings: DnsSettings, authorizer: Authorizer) -> Steps[bytes | None]:
+        """Return the response to a query, or None if the bytes must be ignored."""
+        if (decoded := decode_query(query, is_tcp)) is None:
+            return None
+        if decoded.error:
+            return encode_empty(decoded, decoded.error)
+        if not is_tcp and self._large_lookups >= MAX_LARGE_LOOKUPS:
+            decoded = decoded._replace(max_bytes=min(decoded.max_bytes, LARGE_RESPONSE_BYTES))
+        is_large = decoded.max_bytes > LARGE_RESPONSE_BYTES
+        self._large_lookups += is_large
+        try:
+            resolution = yield from self._resolve(decoded, settings, authorizer)
+            return (yield from encode_response(decoded, resolution, settings.enable_truncate))
+        finally:
+            self._large_lookups -= is_large
+
+    def _resolve(self, query: Query, settings: DnsSettings, authorizer: Authorizer) -> Steps[Resolution]:
+        """Advance a lookup, but only while no command is partly applied."""
+        backend = self.backend
+        lookup = Lookup(backend.store, backend.group, backend.settings.datacenter, settings, authorizer)
+        steps = lookup.resolve(query.name, query.type, query.max_answers + 1)
+        while True:
+            while backend.store.is_applying:
+                yield STEP_ITEMS
+            try:
+                yield next(steps)
+            except StopIteration as stop:
+                resolution: Resolution = stop.value
+                return resolution
+
+
+class DnsListener(Component):
+    """Serves DNS on `listen.dns`, from the catalog and the recursors.
+
+    `ask_catalog` takes a query and whether it came over TCP. It returns the result of `DnsService.answer`, or raises
+    `ConsulError` if no server responds. It may be cancelled. `settings` and `recursors` can be replaced at any time.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        ask_catalog: Callable[[bytes, bool], Awaitable[bytes | None]],
+        settings: DnsSettings,
+        recursors: Sequence[tuple[str, int]],
+    ) -> None:
+        super().__init__(backend)
+        self.settings = settings
+        self.recursors = recursors
+        self._ask_catalog = ask_catalog
+        self._forwarder = Forwarder()
         self._address = backend.config.extra_addresses.get("dns")
         self._operation = backend.config.request_metrics.operation("DNS")
         self.server = DnsServer(self.respond, InputScheduler(backend.config.scheduler, backend.config.memory))
@@ -42,28 +133,56 @@ class DnsService(Component):
     def stats(self) -> dict[str, int]:
         return {"dns_queries": self.server.query_count, "dns_queries_dropped": self.server.dropped_count}
 
-    def respond(self, query: bytes, is_tcp: bool) -> Steps[bytes | None]:
+    async def respond(self, wire: bytes, is_tcp: bool) -> bytes | None:
         """Return the response to a query, or None if the bytes must be ignored."""
-        received_s = perf_counter()
-        response = yield from respond(self._resolve, self.backend.settings.dns_enable_truncate, query, is_tcp)
-        if response is not None:
-            self._operation.record(received_s)
-            if code := response[3] & 0xF:
-                # Even SERVFAIL only means that the name belongs to another domain or datacenter.
-                self._operation.count_error(Rcode(code).name, False)
-        return response
+        received_s, is_server_fault = perf_counter(), False
+        if not self.backend.config.scheduler.has_time():
+            await self.backend.config.scheduler.turn(Priority.FOREGROUND, self, RECORD_WORK)
+        if (query := decode_query(wire, is_tcp)) is None:
+            return None
+        try:
+            response = await self._resolve(query, wire)
+        except ConsulError:
+            # A recursor's failure is not a server fault, because any client can ask for a broken domain.
+            response, is_server_fault = None, True
+        response = response or encode_empty(query, Rcode.SERVFAIL)
+        self._operation.record(received_s)
+        if code := code_of(response):
+            self._operation.count_error(code.name, is_server_fault)
+        return response[:3] + bytes([response[3] | RA]) + response[4:] if self.recursors else response
 
-    def _resolve(self, name: Name, type_: RdataType, limit: int) -> Steps[Resolution]:
-        """Advance a lookup, but only while no command is partly applied."""
-        backend, steps = self.backend, None
-        while True:
-            while backend.store.is_applying:
-                yield STEP_ITEMS
-            if steps is None:
-                lookup = Lookup(backend.store, backend.group, backend.settings.datacenter, self._default_authorizer())
-                steps = lookup.resolve(name, type_, limit)
-            try:
-                yield next(steps)
-            except StopIteration as stop:
-                resolution: Resolution = stop.value
-                return resolution
+    async def _resolve(self, query: Query, wire: bytes) -> bytes | None:
+        """Return the response, or None if the recursors or the catalog did not provide one."""
+        if query.error:
+            return encode_empty(query, query.error)
+        is_own = find_domain(query.name, self.settings) is not None
+        if is_own or is_reverse_lookup(query.name, query.type):
+            response = await self._ask_catalog(wire, query.is_tcp)
+            if response is None or len(response) < HEADER.size:
+                return None
+            if not self.recursors:
+                return response
+            if query.type in (RdataType.A, RdataType.AAAA) and starts_with_alias(query, response):
+                return await self._follow_alias(query, response)
+            if is_own or code_of(response) != Rcode.NXDOMAIN:
+                return response
+        elif not self.recursors:
+            return encode_empty(query, Rcode.REFUSED)
+        return await self._forwarder.forward(self.recursors, query, wire)
+
+    async def _follow_alias(self, query: Query, response: bytes) -> bytes:
+        """Add the addresses to a response that ends with a CNAME record for a host in another domain."""
+        aliases = await self._run(decode_answers(response))
+        if not aliases or aliases[-1].record.rdtype != RdataType.CNAME:
+            return response
+        target = aliases[-1].record[0].target
+        if find_domain(target, self.settings) is not None:
+            return response
+        found = await self._run(decode_answers(await self._forwarder.look_up(self.recursors, target, query.type)))
+        # Without an error code, a client would conclude that the host has no address.
+        code = Rcode.SERVFAIL if found is None else Rcode.NOERROR
+        answers = aliases + [each for each in found or () if each.record.rdtype in (RdataType.CNAME, query.type)]
+        return await self._run(encode_response(query, Resolution(code, answers), self.settings.enable_truncate))
+
+    def _run(self, steps: Steps[T]) -> Awaitable[T]:
+        return self.backend.config.scheduler.run(steps, Priority.FOREGROUND, self)

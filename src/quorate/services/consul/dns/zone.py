@@ -6,6 +6,8 @@
     HEX.addr[.DC].consul               A, AAAA; the target of an SRV record whose instance has its own address
     consul                             SOA, NS
 
+The settings can replace `consul` and add a second domain. `.DC` may be written `[.default.ns][.default.ap][.DC.dc]`.
+
 The parents of these forms, such as `service.consul`, exist without records. Consul answers NXDOMAIN for them, which
 tells a resolver that asks for one label at a time (RFC 9156) that no name below them exists either.
 
@@ -17,6 +19,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final, NamedTuple, TypeAlias
 
 import dns.exception
@@ -42,18 +45,19 @@ from quorate.common.runtime.steps import Steps
 from quorate.services.api import Group
 from quorate.services.consul.authorizer import Authorizer, Resource
 from quorate.services.consul.dns.messages import RECORD_WORK, Answer, Resolution
+from quorate.services.consul.dns.settings import DnsSettings
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
 from quorate.services.consul.store.state import State
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-DOMAIN: Final = dns.name.from_text("consul")
 MAX_CNAME_DEPTH: Final = 3
 MAX_NAME_SERVERS: Final = 3
 MAX_TXT_BYTES: Final = 60_000
 """A longer text might not fit into any DNS message."""
 _KINDS: Final = ("service", "node", "addr")
+_REVERSE_DOMAINS: Final = (dns.reversename.ipv4_reverse_domain, dns.reversename.ipv6_reverse_domain)
 _ROW_WORK: Final = 2
 
 
@@ -65,40 +69,50 @@ class _HealthyInstance(NamedTuple):
     is_passing: bool
 
 
+def find_domain(name: Name, settings: DnsSettings) -> Name | None:
+    """Return the longest of the configured domains that contains `name`, if there is one."""
+    return next(filter(name.is_subdomain, _parse_domains(settings.domains)), None)
+
+
+def is_reverse_lookup(name: Name, type_: RdataType) -> bool:
+    return type_ in (RdataType.PTR, RdataType.ANY) and any(map(name.is_subdomain, _REVERSE_DOMAINS))
+
+
 class Lookup:
     """Resolves one query against the catalog. Names that `authorizer` may not read do not exist."""
 
-    def __init__(self, state: State, group: Group, datacenter: str, authorizer: Authorizer) -> None:
+    def __init__(
+        self, state: State, group: Group, datacenter: str, settings: DnsSettings, authorizer: Authorizer
+    ) -> None:
         self._state = state
         self._group = group
         self._datacenter = datacenter.lower()
         self._authorizer = authorizer
+        self._settings = settings
+        self._domain = _parse_domains((settings.domain,))[0]
+        """The domain of the names in the response. It is that of the question, except in a reverse lookup."""
         self._cname_depth = 0
 
     def resolve(self, name: Name, type_: RdataType, limit: int) -> Steps[Resolution]:
         """Answer a question with at most `limit` answers."""
         answers: list[Answer] | None
-        if name == DOMAIN:
-            answers = yield from self._apex(type_)
-        elif name.is_subdomain(DOMAIN):
-            labels = [rows.fold_case(label.decode(errors="replace")) for label in name.labels[: -len(DOMAIN)]]
-            kind, subject, datacenter = _split(labels, self._datacenter)
-            if datacenter not in ("", self._datacenter):
-                return Resolution(Rcode.SERVFAIL)
-            answers = yield from self._subdomain(name, type_, kind, subject, limit)
+        if (domain := find_domain(name, self._settings)) is not None:
+            self._domain = domain
+            is_apex = len(name) == len(domain)
+            answers = yield from (self._apex(type_) if is_apex else self._subdomain(name, domain, type_, limit))
+        elif is_reverse_lookup(name, type_):
+            target = yield from self._reverse(name)
+            answers = None if target is None else [Answer(_record(name, 0, PTR(IN, RdataType.PTR, target)))]
         else:
-            target = (yield from self._reverse(name)) if type_ in (RdataType.PTR, RdataType.ANY) else None
-            if target is None:
-                return Resolution(Rcode.SERVFAIL)  # This server does not recurse, and a resolver then tries another.
-            answers = [Answer([_record(name, PTR(IN, RdataType.PTR, target))])]
+            return Resolution(Rcode.REFUSED)
         if answers:
             return Resolution(Rcode.NOERROR, answers)
         return Resolution(Rcode.NXDOMAIN if answers is None else Rcode.NOERROR, authority=self._soa())
 
-    def _subdomain(
-        self, name: Name, type_: RdataType, kind: str, subject: list[str], limit: int
-    ) -> Steps[list[Answer] | None]:
+    def _subdomain(self, name: Name, domain: Name, type_: RdataType, limit: int) -> Steps[list[Answer] | None]:
         """Return the answers, or None if the name does not exist."""
+        labels = [rows.fold_case(label.decode(errors="replace")) for label in name.labels[: -len(domain)]]
+        kind, subject = _split(labels, self._datacenter)
         if not kind or any("\0" in label for label in subject):
             return None
         if not subject:
@@ -110,45 +124,51 @@ class Lookup:
                 address = ipaddress.ip_address(bytes.fromhex(".".join(subject)))
             except ValueError:
                 return None
-            return (yield from self._host(name, type_, str(address)))
+            return (yield from self._host(name, type_, str(address), self._settings.node_ttl_s))
         if _is_rfc2782(subject):
             service, tag = subject[0][1:], "" if subject[1] == "_tcp" else subject[1][1:]
         else:
             service, tag = subject[-1], ".".join(subject[:-1])
-        answers = yield from self._service(name, type_, service, tag, limit)
+        if type_ != RdataType.SRV:
+            limit = min(limit, self._settings.a_record_limit or limit)
+        answers = yield from self._service(name, type_, service, tag, limit, self._settings.ttl_of_service(service))
         return [] if answers is None and len(subject) == 1 and service.startswith("_") else answers
 
     def _node(self, name: Name, type_: RdataType, node_name: str, limit: int) -> Steps[list[Answer] | None]:
         node = rows.get_node(self._state, node_name)
         if node is None or not self._can_read("node", node.name):
             return None
-        answers = yield from self._host(name, type_, node.address)
+        ttl_s = self._settings.node_ttl_s
+        answers = yield from self._host(name, type_, node.address, ttl_s)
         if type_ in (RdataType.TXT, RdataType.ANY):
             for key, value in (node.meta or {}).items():
                 text = (value if key.startswith("rfc1035-") else f"{key}={value}").encode()
                 if len(text) > MAX_TXT_BYTES:
                     continue
                 strings = [text[start : start + 255] for start in range(0, len(text) or 1, 255)]
-                answers.append(Answer([_record(name, TXT(IN, RdataType.TXT, strings))]))
+                answers.append(Answer(_record(name, ttl_s, TXT(IN, RdataType.TXT, strings))))
                 if len(answers) >= limit:
                     break
                 yield RECORD_WORK
         return answers
 
-    def _host(self, name: Name, type_: RdataType, host: str) -> Steps[list[Answer]]:
+    def _host(self, name: Name, type_: RdataType, host: str, ttl_s: int) -> Steps[list[Answer]]:
         """Return the address record for an IP address, or the CNAME record for a host name."""
         if (address := _parse_ip(host)) is not None:
-            record = _address_record(name, address)
-            return [Answer([record])] if type_ in (record.rdtype, RdataType.ANY) else []
+            record = _address_record(name, ttl_s, address)
+            return [Answer(record)] if type_ in (record.rdtype, RdataType.ANY) else []
         if (target := _parse_name(host)) is None:
             return []
-        answers = [Answer([_record(name, CNAME(IN, RdataType.CNAME, target))])]
-        if target.is_subdomain(DOMAIN) and target != name and self._cname_depth < MAX_CNAME_DEPTH:
+        answers = [Answer(_record(name, ttl_s, CNAME(IN, RdataType.CNAME, target)))]
+        domain = find_domain(target, self._settings)
+        if domain is not None and target != name and self._cname_depth < MAX_CNAME_DEPTH:
             self._cname_depth += 1
-            answers += (yield from self.resolve(target, type_, MAX_NAME_SERVERS)).answers
+            answers += (yield from self._subdomain(target, domain, type_, MAX_NAME_SERVERS)) or ()
         return answers
 
-    def _service(self, name: Name, type_: RdataType, service: str, tag: str, limit: int) -> Steps[list[Answer] | None]:
+    def _service(
+        self, name: Name, type_: RdataType, service: str, tag: str, limit: int, ttl_s: int
+    ) -> Steps[list[Answer] | None]:
         answers: dict[object, Answer] = {}
         exists, alias = False, ""
         tags = {tag} if tag else set()
@@ -160,30 +180,30 @@ class Lookup:
             exists = True
             host = instance.service.address or instance.node.address
             if type_ == RdataType.SRV:
-                if (answer := self._srv(name, instance)) is not None:
-                    answers[answer.records[0][0]] = answer
+                if (answer := self._srv(name, instance, ttl_s)) is not None:
+                    answers[answer.record[0]] = answer
             elif (address := _parse_ip(host)) is None:
                 alias = host
             elif type_ in (RdataType.A if address.version == 4 else RdataType.AAAA, RdataType.ANY):
-                answers[address] = Answer([_address_record(name, address)])
+                answers[address] = Answer(_address_record(name, ttl_s, address))
             if len(answers) == limit:
                 break
         if alias and not answers:  # A name with a CNAME record must have no other record.
-            return (yield from self._host(name, type_, alias))
+            return (yield from self._host(name, type_, alias, ttl_s))
         return list(answers.values()) if exists else None
 
-    def _srv(self, name: Name, instance: _HealthyInstance) -> Answer | None:
+    def _srv(self, name: Name, instance: _HealthyInstance, ttl_s: int) -> Answer | None:
         node, service, is_passing = instance
         host = service.address or node.address
         if (address := _parse_ip(host)) is None:
             target = _parse_name(host)
-        elif host != node.address or (target := self._name_of(node.name, "node")) is None:
+        elif service.address or (target := self._name_of(node.name, "node")) is None:
             target = self._name_of(address.packed.hex(), "addr")
         if target is None or not 0 <= service.port <= 0xFFFF:
             return None
         weight = service.passing_weight if is_passing else service.warning_weight
-        record = _record(name, SRV(IN, RdataType.SRV, 1, max(0, min(weight, 0xFFFF)), service.port, target))
-        return Answer([record], [] if address is None else [_address_record(target, address)])
+        record = _record(name, ttl_s, SRV(IN, RdataType.SRV, 1, max(0, min(weight, 0xFFFF)), service.port, target))
+        return Answer(record, [] if address is None else [_address_record(target, ttl_s, address)])
 
     def _shuffled_instances(self, name: str) -> Iterator[Service | None]:
         """Yield a service's instances in random order, and None for each that was deleted since the first step."""
@@ -202,7 +222,7 @@ class Lookup:
         is_passing = True
         for owner in ("", service.id):
             for check in rows.scan_checks(self._state, node.name, owner):
-                if check.status == rows.CRITICAL:
+                if check.status == rows.CRITICAL or (check.status == rows.WARNING and self._settings.only_passing):
                     return None
                 is_passing &= check.status != rows.WARNING
                 yield _ROW_WORK
@@ -218,10 +238,11 @@ class Lookup:
 
     def _apex(self, type_: RdataType) -> Steps[list[Answer]]:
         if type_ != RdataType.NS:
-            return [Answer([self._soa()])] if type_ in (RdataType.SOA, RdataType.ANY) else []
-        servers = yield from self._service(DOMAIN, RdataType.SRV, rows.CONSUL_SERVICE, "", MAX_NAME_SERVERS)
+            return [Answer(self._soa())] if type_ in (RdataType.SOA, RdataType.ANY) else []
+        domain, ttl_s = self._domain, self._settings.node_ttl_s
+        servers = yield from self._service(domain, RdataType.SRV, rows.CONSUL_SERVICE, "", MAX_NAME_SERVERS, ttl_s)
         return [
-            Answer([_record(DOMAIN, NS(IN, RdataType.NS, server.records[0][0].target))], server.additional)
+            Answer(_record(domain, ttl_s, NS(IN, RdataType.NS, server.record[0].target)), server.additional)
             for server in servers or ()
         ]
 
@@ -248,25 +269,34 @@ class Lookup:
         return self._name_of(service.name, "service") if is_match else None
 
     def _name_of(self, subject: str, kind: str) -> Name | None:
-        return _parse_name(f"{subject}.{kind}.{self._datacenter}.consul")
+        return _parse_name(f"{subject}.{kind}.{self._datacenter}", self._domain)
 
     def _soa(self) -> RRset:
         serial = self._group.wall_ms() // 1000 & 0xFFFFFFFF
-        server, mailbox = Name([b"ns", *DOMAIN.labels]), Name([b"hostmaster", *DOMAIN.labels])
-        return _record(DOMAIN, SOA(IN, RdataType.SOA, server, mailbox, serial, 3600, 600, 86400, 0))
+        server, mailbox = Name([b"ns", *self._domain.labels]), Name([b"hostmaster", *self._domain.labels])
+        return _record(self._domain, 0, SOA(IN, RdataType.SOA, server, mailbox, serial, 3600, 600, 86400, 0))
 
 
-def _split(labels: list[str], own_datacenter: str) -> tuple[str, list[str], str]:
-    """Return the kind of lookup, the labels before it, and the datacenter. An unknown form has no kind."""
-    if labels[-1] in _KINDS:
-        return labels[-1], labels[:-1], ""
-    if len(labels) > 1 and labels[-2] in _KINDS:
-        return labels[-2], labels[:-2], labels[-1]
-    if len(labels) <= 3 and _is_rfc2782(labels[:2]):
-        return "service", labels[:2], "".join(labels[2:])
-    if labels == [own_datacenter] or (labels[0].startswith("_") and labels[1:] in ([], [own_datacenter])):
-        return "service", [], ""
-    return "", [], ""
+@lru_cache(maxsize=64)
+def _parse_domains(domains: tuple[str, ...]) -> list[Name]:
+    """Return the domains as names, with the longest first."""
+    return sorted((dns.name.from_text(domain.lower()) for domain in domains), key=len, reverse=True)
+
+
+def _split(labels: list[str], datacenter: str) -> tuple[str, list[str]]:
+    """Return the kind of lookup and the labels before it. An unknown form or another datacenter has no kind."""
+    scopes, count = {"dc": datacenter, "ap": "default", "ns": "default"}, len(labels)
+    while labels and labels[-1] in scopes and labels[-2:-1] in ([], [scopes[labels[-1]]]):
+        del scopes[labels[-1]]
+        labels = labels[:-2]
+    if len(labels) == count and labels[-1:] == [datacenter] and datacenter not in _KINDS:
+        labels = labels[:-1]
+    if labels and labels[-1] in _KINDS:
+        return labels[-1], labels[:-1]
+    if _is_rfc2782(labels):
+        return "service", labels
+    is_parent = not labels or (len(labels) == 1 and labels[0].startswith("_"))
+    return "service" if is_parent else "", []
 
 
 def _is_rfc2782(labels: list[str]) -> bool:
@@ -284,19 +314,19 @@ def _is_same(host: str, address: IpAddress) -> bool:
     return host == str(address) if address.version == 4 else ":" in host and _parse_ip(host) == address
 
 
-def _parse_name(host: str) -> Name | None:
-    """Return `host` as an absolute name, or None if DNS cannot represent it."""
+def _parse_name(host: str, domain: Name = dns.name.root) -> Name | None:
+    """Return `host` as a name in `domain`, or None if DNS cannot represent it."""
     try:
-        return Name([*host.removesuffix(".").encode().split(b"."), b""])
+        return Name([*host.removesuffix(".").encode().split(b"."), *domain.labels])
     except dns.exception.DNSException:
         return None
 
 
-def _address_record(name: Name, address: IpAddress) -> RRset:
+def _address_record(name: Name, ttl_s: int, address: IpAddress) -> RRset:
     if address.version == 4:
-        return _record(name, A(IN, RdataType.A, str(address)))
-    return _record(name, AAAA(IN, RdataType.AAAA, str(address)))
+        return _record(name, ttl_s, A(IN, RdataType.A, str(address)))
+    return _record(name, ttl_s, AAAA(IN, RdataType.AAAA, str(address)))
 
 
-def _record(name: Name, data: Rdata) -> RRset:
-    return dns.rrset.from_rdata(name, 0, data)
+def _record(name: Name, ttl_s: int, data: Rdata) -> RRset:
+    return dns.rrset.from_rdata(name, ttl_s, data)
