@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -29,6 +29,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.consensus.api.replica import Leadership
+from quorate.net.http1.client import ClientResponse
 from quorate.services.consul.agent.prober import Prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
 from quorate.services.consul.agent.timers import Timer, Timers
@@ -59,8 +60,25 @@ class CheckRunner(Component):
 
     watched_prefixes = (rows.CHECK_PREFIX, PROBES_PAUSED)
 
-    def __init__(self, backend: Backend, timers: Timers) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        timers: Timers,
+        *,
+        read_remote: Callable[[Check, str], Awaitable[ClientResponse]] | None = None,
+        runs_scripts: bool = False,
+    ) -> None:
+        """Create the runner. Only a client agent passes the keyword arguments.
+
+        Args:
+            backend: Holds the checks.
+            timers: Runs their TTL and deregistration timers.
+            read_remote: Sends a GET request to a server with the token that registered an alias check.
+            runs_scripts: Whether to run script checks. Otherwise they are critical.
+        """
         super().__init__(backend)
+        self._read_remote = read_remote
+        self._runs_scripts = runs_scripts
         self._timers = timers
         self._prober = Prober(self._on_probed, self._policy, backend.config.scheduler, backend.group.random)
         self._own_prefix = rows.make_key(rows.CHECK_PREFIX, backend.node_name)

@@ -69,7 +69,7 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
-    """Describes how an agent runs a check. A managed check has at most one of `ttl_ns`, `http` and `tcp`."""
+    """Describes how an agent runs a check. If it has several targets, `type` selects one."""
 
     ttl_ns: int = 0
     http: str = ""
@@ -90,6 +90,36 @@ class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
     failures_before_critical: int = 0
     output_max_bytes: int = 0
     """Zero selects the default."""
+    udp: str = ""
+    grpc: str = ""
+    h2ping: str = ""
+    tcp_use_tls: bool = False
+    grpc_use_tls: bool = False
+    h2ping_use_tls: bool = False
+    args: tuple[str, ...] = ()
+    """The program and the arguments of a script check."""
+    alias_node: str = ""
+    alias_service: str = ""
+
+    @property
+    def type(self) -> str:
+        """Consul's name for this type of check, or an empty string if there is nothing to run."""
+        selectors = {
+            "script": self.args,  # This comes first, so that no other field can hide a script.
+            "http": self.http,
+            "tcp": self.tcp,
+            "udp": self.udp,
+            "grpc": self.grpc,
+            "h2ping": self.h2ping,
+            "alias": self.alias_node or self.alias_service,
+            "ttl": self.ttl_ns,
+        }
+        return next((name for name, value in selectors.items() if value), "")
+
+    @property
+    def target(self) -> str:
+        """The URL or the address to which probes are sent, or an empty string."""
+        return self.http or self.tcp or self.udp or self.grpc or self.h2ping
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True):
@@ -106,7 +136,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
     """The store copies this and `service_tags` from the instance."""
     service_tags: tuple[str, ...] = ()
     type: str = ""
-    """One of "ttl", "http", "tcp" and "maintenance", or empty."""
+    """For a managed check, "maintenance" or the type of its definition."""
     definition: CheckDefinition = CheckDefinition()
     is_managed: bool = False
     """True if it was registered through /v1/agent. Agents time and probe only such checks."""

@@ -10,8 +10,7 @@ one other agent does, it means that one. Clients behind a load balancer can ther
 from __future__ import annotations
 
 import hashlib
-import ipaddress
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from http import HTTPStatus
 from types import MappingProxyType
@@ -25,14 +24,12 @@ from quorate.common.security.outbound_policy import AllowList
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.api.blocking import Found, Scan
-from quorate.services.consul.api.body import TENANCY_FIELDS, Body
+from quorate.services.consul.api.body import Body
 from quorate.services.consul.api.discovery.definitions import (
     STATUSES,
-    AgentCheckBody,
-    Name,
-    ServiceBody,
-    find_meta_error,
-    limit_checks,
+    AgentServiceBody,
+    CheckRegistrationBody,
+    refuse_script,
 )
 from quorate.services.consul.api.discovery.json_forms import (
     Json,
@@ -61,25 +58,6 @@ R = TypeVar("R", Service, Check)
 MAX_HEALTH_BYTES: Final = 8 << 20
 """The limit for a response of /v1/agent/health, which is not streamed."""
 _HEALTH_STATUS: Final = MappingProxyType({PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503})
-
-
-class AgentServiceBody(ServiceBody):
-    """The body of /v1/agent/service/register."""
-
-    ignored_fields = ("Token",)  # Consul reads it only from configuration files.
-
-    name: Name = ""
-    check: AgentCheckBody | None = None
-    checks: tuple[AgentCheckBody, ...] = ()
-
-
-class CheckRegistrationBody(AgentCheckBody):
-    """The body of /v1/agent/check/register."""
-
-    ignored_fields = ("Token",)
-    unsupported_fields = TENANCY_FIELDS
-
-    id: Name = ""
 
 
 class UpdateBody(Body):
@@ -131,55 +109,34 @@ def _is_local(request: Request, row: Service | Check) -> bool:
 
 
 async def register_service(request: Request) -> Response:
-    body, node = request.decode(AgentServiceBody), request.backend.node_name
-    if not body.name:
-        raise ConsulError(400, "Missing service name")
-    service = _with_default_addresses(body.to_service(node, body.name, 400))
-    if error := find_meta_error(body.meta):
-        raise ConsulError(400, f"Invalid Service Meta: {error}")
-    limit_checks(body.checks)
-    bodies = body.checks if body.check is None or body.check == AgentCheckBody() else (body.check, *body.checks)
-    checks = []
-    for number, check in enumerate(bodies, 1):
-        default_id = f"service:{service.id}:{number}" if len(bodies) > 1 else f"service:{service.id}"
-        checks.append(check.to_check(node, check.check_id or default_id, f"Service '{body.name}' check", service.id))
-        if check.status and check.status not in STATUSES:
-            raise ConsulError(400, "Status for checks must 'passing', 'warning', 'critical'")
+    service, checks = request.decode(AgentServiceBody).to_rows(request.backend.node_name)
     request.audit_details = {"service": service.name, "service_id": service.id}
     replace_checks = request.query.get("replace-existing-checks") in ("", "true")
     await request.backend.sync()
     await _prepare_registration(request, service, checks)
-    await request.submit(catalog.AddService(service, tuple(checks), replace_checks))
+    await request.submit(catalog.AddService(service, checks, replace_checks))
     return EMPTY
 
 
-async def _prepare_registration(request: Request, service: Service | None, checks: list[Check]) -> None:
+async def _prepare_registration(request: Request, service: Service | None, checks: Sequence[Check]) -> None:
     """Refuse a registration that is not allowed, and restart the timers of the checks that it repeats."""
     await authorize_registration(request, service, checks)
+    for check in checks:
+        refuse_script(check.definition)
     _require_allowed_targets(request, checks)
     await request.backend.component(CheckRunner).restart_timers(checks)
     await authorize_registration(request, service, checks)  # The rows that it replaces may have changed meanwhile.
 
 
-def _with_default_addresses(service: Service) -> Service:
-    """Add the tagged addresses that Consul derives from an IP address."""
-    try:
-        version = ipaddress.ip_address(service.address).version
-    except ValueError:
-        return service
-    defaults = {f"{network}_ipv{version}": (service.address, service.port) for network in ("lan", "wan")}
-    return msgspec.structs.replace(service, tagged_addresses=defaults | (service.tagged_addresses or {}))
-
-
-def _require_allowed_targets(request: Request, checks: list[Check]) -> None:
+def _require_allowed_targets(request: Request, checks: Sequence[Check]) -> None:
     """Refuse probes that the allow-list would block. The prober enforces it again, also for redirects."""
     if not (entries := request.backend.settings.check_allow_list):
         return
     allow_list = AllowList(entries)
     for check in checks:
-        if check.type in ("http", "tcp"):
+        if target := check.definition.target:
             try:
-                host = urlsplit(check.definition.http or f"//{check.definition.tcp}").hostname
+                host = urlsplit(check.definition.http or f"//{target}").hostname
             except ValueError as error:
                 raise ConsulError(400, f"Invalid check: {error}") from None
             if host and not allow_list.allows(host):
@@ -187,17 +144,12 @@ def _require_allowed_targets(request: Request, checks: list[Check]) -> None:
 
 
 async def register_check(request: Request) -> Response:
-    body = request.decode(CheckRegistrationBody)
-    if not body.name:
-        raise ConsulError(400, "Missing check name")
-    if body.status and body.status not in STATUSES:
-        raise ConsulError(400, "Bad check status")
-    check = body.to_check(request.backend.node_name, body.id or body.check_id or body.name, body.name, body.service_id)
+    check = request.decode(CheckRegistrationBody).to_row(request.backend.node_name)
     request.audit_details = {"check_id": check.id}
     await request.backend.sync()
-    if body.service_id:
-        if (service := _find_service(request, body.service_id)) is None:
-            raise ConsulError(500, f'ServiceID "{body.service_id}" does not exist')
+    if check.service_id:
+        if (service := _find_service(request, check.service_id)) is None:
+            raise ConsulError(500, f'ServiceID "{check.service_id}" does not exist')
         check = msgspec.structs.replace(check, node=service.node)
     await _prepare_registration(request, None, [check])
     await request.submit(catalog.AddCheck(check))

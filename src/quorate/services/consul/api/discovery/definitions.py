@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections.abc import Sized
 from typing import Annotated, Any, Final, TypeAlias
@@ -29,6 +30,9 @@ MAX_WEIGHT: Final = 65535
 MAX_CHECKS: Final = 256
 _META_KEY: Final = re.compile(r"[a-zA-Z0-9_-]+")
 _ANY_ADDRESSES: Final = ("0.0.0.0", "::", "[::]")
+_SCRIPT_ADVICE: Final = (
+    "define the check in a configuration file of `quorate agent`, and set 'enable_local_script_checks' to true"
+)
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 """A string that becomes part of row keys."""
@@ -56,6 +60,16 @@ class ProbeBody(Body):
     failures_before_warning: Int = 0
     failures_before_critical: Int = 0
     output_max_size: Int = 0
+    udp: str = ""
+    grpc: str = ""
+    h2ping: str = ""
+    tcp_use_tls: bool = False
+    grpc_use_tls: bool = False
+    h2ping_use_tls: bool = False
+    args: tuple[str, ...] = ()
+    script_args: tuple[str, ...] = ()
+    alias_node: Name = ""
+    alias_service: Name = ""
 
     def to_definition(self) -> CheckDefinition:
         return CheckDefinition(
@@ -75,6 +89,15 @@ class ProbeBody(Body):
             failures_before_warning=max(0, self.failures_before_warning),
             failures_before_critical=max(0, self.failures_before_critical),
             output_max_bytes=max(0, self.output_max_size),
+            udp=self.udp,
+            grpc=self.grpc,
+            h2ping=self.h2ping,
+            tcp_use_tls=self.tcp_use_tls,
+            grpc_use_tls=self.grpc_use_tls,
+            h2ping_use_tls=self.h2ping_use_tls,
+            args=self.script_args or self.args,
+            alias_node=self.alias_node,
+            alias_service=self.alias_service,
         )
 
 
@@ -88,53 +111,41 @@ class AgentCheckBody(ProbeBody):
     service_id: Name = ""
     status: str = ""
     notes: str = ""
-    # These select kinds of checks that are not supported.
-    args: tuple[str, ...] = ()
-    script_args: tuple[str, ...] = ()
+    h2ping_use_tls: bool = True
+    # These belong to types of checks that are not supported.
     script: str = ""
     docker_container_id: str = ""
-    grpc: str = ""
-    h2ping: str = ""
-    udp: str = ""
-    os_service: str = ""
-    alias_node: str = ""
-    alias_service: str = ""
-    tcp_use_tls: bool = False
-    # These modify only those kinds.
     shell: str = ""
-    grpc_use_tls: bool = False
-    h2ping_use_tls: bool = False
+    os_service: str = ""
+
+    def _find_error(self, definition: CheckDefinition) -> str:
+        is_probe, is_alias = bool(definition.target or definition.args), bool(self.alias_node or self.alias_service)
+        errors = {
+            "Docker checks are not supported": self.docker_container_id,
+            "OSService checks are not supported": self.os_service,
+            f"the field Script is not supported, and Args replaces it; {_SCRIPT_ADVICE}": self.script,
+            "Interval and TTL cannot both be specified": definition.interval_ns and definition.ttl_ns,
+            "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks": (
+                is_probe and not definition.interval_ns
+            ),
+            "Interval cannot be set for Alias checks": is_alias and is_probe,
+            "TTL must be not be set for Alias checks": is_alias and definition.ttl_ns,
+            # `consul services register` drops the `args` of a script check, and sends only its interval.
+            "a check with an Interval needs a target, and Script checks are not supported through the API": (
+                not definition.type and definition.interval_ns
+            ),
+            "TTL must be > 0 for TTL checks": not definition.type,
+            "MaxOutputMaxSize must be positive": self.output_max_size < 0,
+            "FailuresBeforeWarning can't be higher than FailuresBeforeCritical": (
+                self.failures_before_warning > self.failures_before_critical
+            ),
+        }
+        return next((message for message, applies in errors.items() if applies), "")
 
     def to_check(self, node: str, check_id: str, default_name: str, service_id: str) -> Check:
-        unsupported = {
-            "Script": self.args or self.script_args or self.script,
-            "Docker": self.docker_container_id,
-            "gRPC": self.grpc,
-            "H2PING": self.h2ping,
-            "UDP": self.udp,
-            "OSService": self.os_service,
-            "Alias": self.alias_node or self.alias_service,
-            "TCPUseTLS": self.tcp_use_tls,
-        }
-        for kind, is_used in unsupported.items():
-            if is_used:
-                raise ConsulError(400, f"Invalid check: {kind} checks are not supported; use TTL, HTTP or TCP")
         definition = self.to_definition()
-        is_probe = bool(self.http or self.tcp)
-        if definition.interval_ns and definition.ttl_ns:
-            raise ConsulError(400, "Invalid check: Interval and TTL cannot both be specified")
-        if is_probe and not definition.interval_ns:
-            raise ConsulError(400, "Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks")
-        if not is_probe and definition.interval_ns:
-            # `consul services register` drops the `args` of a script check, and sends only its interval.
-            message = "Script checks are not supported, and a check with an Interval needs HTTP or TCP"
-            raise ConsulError(400, f"Invalid check: {message}")
-        if not is_probe and not definition.ttl_ns:
-            raise ConsulError(400, "Invalid check: TTL must be > 0 for TTL checks")
-        if self.output_max_size < 0:
-            raise ConsulError(400, "Invalid check: MaxOutputMaxSize must be positive")
-        if self.http:
-            definition = msgspec.structs.replace(definition, tcp="")
+        if error := self._find_error(definition):
+            raise ConsulError(400, f"Invalid check: {error}")
         return Check(
             node,
             check_id,
@@ -142,19 +153,33 @@ class AgentCheckBody(ProbeBody):
             self.status or CRITICAL,
             notes=self.notes,
             service_id=service_id,
-            type=_type_of(definition),
+            type=definition.type,
             definition=definition,
         )
+
+
+class CheckRegistrationBody(AgentCheckBody):
+    """The body of /v1/agent/check/register."""
+
+    ignored_fields = ("Token",)
+    unsupported_fields = TENANCY_FIELDS
+
+    id: Name = ""
+
+    def to_row(self, node: str) -> Check:
+        """Return the check, which may be a script. Raise `ConsulError` if the body is invalid."""
+        if not self.name:
+            raise ConsulError(400, "Missing check name")
+        if self.status and self.status not in STATUSES:
+            raise ConsulError(400, "Bad check status")
+        return self.to_check(node, self.id or self.check_id or self.name, self.name, self.service_id)
 
 
 class CatalogProbeBody(ProbeBody):
     """The definition of a check that the catalog stores, so that an external monitor can run it."""
 
     ignores_unknown_fields = True
-    unsupported_fields = (
-        *("ScriptArgs", "Args", "DockerContainerID", "GRPC", "H2PING", "UDP", "OSService"),
-        *("AliasNode", "AliasService", "TCPUseTLS", "SessionName"),
-    )
+    unsupported_fields = ("DockerContainerID", "OSService", "SessionName")
 
 
 class CatalogCheckBody(Body):
@@ -180,6 +205,7 @@ class CatalogCheckBody(Body):
             message = f'failed inserting check: failed inserting check: object missing primary index on node "{node}"'
             raise ConsulError(500, message)
         definition = self.definition.to_definition()
+        refuse_script(definition)
         return Check(
             node,
             self.check_id or self.name,
@@ -188,7 +214,7 @@ class CatalogCheckBody(Body):
             self.output,
             self.notes,
             self.service_id,
-            type=self.type or _type_of(definition),
+            type=self.type or definition.type,
             definition=definition,
         )
 
@@ -262,6 +288,45 @@ class ServiceBody(Body):
         )
 
 
+class AgentServiceBody(ServiceBody):
+    """The body of /v1/agent/service/register."""
+
+    ignored_fields = ("Token",)  # Consul reads it only from configuration files.
+
+    name: Name = ""
+    check: AgentCheckBody | None = None
+    checks: tuple[AgentCheckBody, ...] = ()
+
+    def to_rows(self, node: str) -> tuple[Service, tuple[Check, ...]]:
+        """Return the instance and its checks, which may be scripts. Raise `ConsulError` if the body is invalid."""
+        if not self.name:
+            raise ConsulError(400, "Missing service name")
+        service = _with_default_addresses(self.to_service(node, self.name, 400))
+        if error := find_meta_error(self.meta):
+            raise ConsulError(400, f"Invalid Service Meta: {error}")
+        limit_checks(self.checks)
+        bodies = self.checks if self.check is None or self.check == AgentCheckBody() else (self.check, *self.checks)
+        checks = []
+        for number, check in enumerate(bodies, 1):
+            default_id = f"service:{service.id}:{number}" if len(bodies) > 1 else f"service:{service.id}"
+            checks.append(
+                check.to_check(node, check.check_id or default_id, f"Service '{self.name}' check", service.id)
+            )
+            if check.status and check.status not in STATUSES:
+                raise ConsulError(400, "Status for checks must 'passing', 'warning', 'critical'")
+        return service, tuple(checks)
+
+
+def _with_default_addresses(service: Service) -> Service:
+    """Add the tagged addresses that Consul derives from an IP address."""
+    try:
+        version = ipaddress.ip_address(service.address).version
+    except ValueError:
+        return service
+    defaults = {f"{network}_ipv{version}": (service.address, service.port) for network in ("lan", "wan")}
+    return msgspec.structs.replace(service, tagged_addresses=defaults | (service.tagged_addresses or {}))
+
+
 def find_meta_error(meta: dict[str, str] | None) -> str:
     """Return why the metadata of a service is invalid, or an empty string."""
     if len(meta or ()) > MAX_META_PAIRS:
@@ -283,8 +348,10 @@ def find_meta_error(meta: dict[str, str] | None) -> str:
     return ""
 
 
-def _type_of(definition: CheckDefinition) -> str:
-    return "http" if definition.http else "tcp" if definition.tcp else "ttl" if definition.ttl_ns else ""
+def refuse_script(definition: CheckDefinition) -> None:
+    """Raise `ConsulError` for a script check. Every endpoint that registers checks must call this."""
+    if definition.args:
+        raise ConsulError(400, f"Scripts are disabled on this agent from remote calls; {_SCRIPT_ADVICE}")
 
 
 def _duration_ns(duration: str | int) -> int:

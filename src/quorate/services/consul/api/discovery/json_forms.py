@@ -143,5 +143,13 @@ def _definition_json(definition: CheckDefinition) -> Json:
         "TLSSkipVerify": definition.tls_skip_verify,
         "TLSServerName": definition.tls_server_name,
         "TCP": definition.tcp,
+        "TCPUseTLS": definition.tcp_use_tls,
+        "UDP": definition.udp,
+        "H2PING": definition.h2ping,
+        "H2PingUseTLS": definition.h2ping_use_tls,
+        "GRPC": definition.grpc,
+        "GRPCUseTLS": definition.grpc_use_tls,
+        "AliasNode": definition.alias_node,
+        "AliasService": definition.alias_service,
     }
     return {name: value for name, value in fields.items() if value}
