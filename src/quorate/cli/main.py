@@ -20,7 +20,7 @@ from quorate.common.runtime.format_version import UnknownFormatError
 SECTIONS = MappingProxyType(
     {
         "Use a cluster": ("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"),
-        "Run a cluster": ("up", "serve", "node", "compile"),
+        "Run a cluster": ("up", "serve", "node", "agent", "compile"),
         "Administer a cluster": (
             "status",
             "doctor",
@@ -45,7 +45,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(COMMANDS, "ops"),
         **dict.fromkeys(SECTIONS["Use a cluster"], "kv"),
         **dict.fromkeys(SECTIONS["Simulate and analyze"], "lab"),
-        **dict.fromkeys(("up", "serve", "node", "schema"), "run"),
+        **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
         "doctor": "doctor",
     }
 )

@@ -28,9 +28,10 @@ class LogConfig:
     """Either `text`, or `json` for one JSON object per line."""
 
 
-def configure_logging(config: LogConfig, node_id: int) -> None:
-    """Configure the root logger of this process, labeling every line with `node_id`."""
-    text_format = f"%(asctime)s.%(msecs)03d %(levelname)-7s node-{node_id} %(name)s: %(message)s"
+def configure_logging(config: LogConfig, node_id: int | str) -> None:
+    """Configure the root logger of this process, labeling every line with a node's ID or an agent's name."""
+    label = f"node-{node_id}" if isinstance(node_id, int) else node_id
+    text_format = f"%(asctime)s.%(msecs)03d %(levelname)-7s {label} %(name)s: %(message)s"
     handler = NonBlockingHandler()
     handler.setFormatter(
         _JsonFormatter(node_id) if config.format == "json" else logging.Formatter(text_format, "%Y-%m-%d %H:%M:%S")
@@ -93,7 +94,7 @@ class NonBlockingHandler(logging.Handler):
 class _JsonFormatter(logging.Formatter):
     """Formats each log record as a JSON object on one line."""
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int | str) -> None:
         super().__init__()
         self._node_id = node_id
 

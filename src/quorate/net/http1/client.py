@@ -61,7 +61,7 @@ class HttpClient:
             OSError: The connection failed before the response was complete, or the response is not valid HTTP.
         """
         async with self._connection_slots:
-            connection = self._take_idle() or HttpConnection(*await self._connect())
+            connection = await self.acquire()
             try:
                 response = await connection.exchange(method, path, {"host": self.host, **headers}, body)
                 self._last_response_s = asyncio.get_running_loop().time()
@@ -69,10 +69,22 @@ class HttpClient:
             except h11.RemoteProtocolError as error:
                 raise ConnectionError(f"{self.host}: {error}") from error
             finally:
-                if connection.is_reusable:
-                    self._idle.append(connection)
-                else:
-                    connection.close()
+                self.release(connection)
+
+    async def acquire(self) -> HttpConnection:
+        """Return an idle or new connection, however many are in use. Raises `ConnectionRefusedError`."""
+        return self._take_idle() or HttpConnection(*await self._connect())
+
+    def release(self, connection: HttpConnection) -> None:
+        """Keep a connection for another request, or close it."""
+        if connection.is_reusable and len(self._idle) < MAX_CONNECTIONS:
+            self._idle.append(connection)
+        else:
+            connection.close()
+
+    def close_idle(self) -> None:
+        while self._idle:
+            self._idle.pop().writer.transport.abort()
 
     def has_responded_within(self, seconds: float) -> bool:
         return asyncio.get_running_loop().time() - self._last_response_s <= seconds
@@ -142,6 +154,18 @@ class HttpConnection:
         self._reader = reader
         self._max_body_bytes = max_body_bytes
         self._truncate = truncate
+        self._paused_parser: h11.Connection | None = None
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the last response has more body, which `read_more` returns."""
+        return self._paused_parser is not None
+
+    async def read_more(self) -> bytes:
+        """Return the next part of a paused response. Raises `OSError` or `h11.RemoteProtocolError`."""
+        parser, self._paused_parser = self._paused_parser, None
+        assert parser is not None
+        return (await self._read_response(parser, None, READ_BYTES)).body
 
     @property
     def is_closed(self) -> bool:
@@ -158,10 +182,12 @@ class HttpConnection:
         headers: Mapping[str, str],
         body: bytes,
         on_data: Callable[[bytes], object] | None = None,
+        pause_bytes: int | None = None,
     ) -> ClientResponse:
         """Send one request and return its response, and set `is_reusable` accordingly.
 
         If the status is 200, `on_data` receives the body in chunks, without a size limit, and none is returned.
+        Alternatively, this returns as soon as it has `pause_bytes` of such a body, and sets `is_paused`.
         """
         self.is_reusable = False
         fields = [*headers.items()]
@@ -191,7 +217,7 @@ class HttpConnection:
         ):
             parser.send(event)
         parser.receive_data(data)
-        return await self._read_response(parser, on_data)
+        return await self._read_response(parser, on_data, pause_bytes)
 
     async def _read(self) -> bytes:
         return await self._reader.read(READ_BYTES)
@@ -213,7 +239,7 @@ class HttpConnection:
         self.writer.write(body)
         return rest or await self._read()
 
-    async def _read_response(self, parser: h11.Connection, on_data: Callable[[bytes], object] | None) -> ClientResponse:
+    async def _read_response(self, parser: h11.Connection, on_data: Callable[[bytes], object] | None, pause_bytes: int | None) -> ClientResponse:
         status, headers, body = 0, {}, bytearray()
         while True:
             try:
@@ -230,6 +256,9 @@ class HttpConnection:
                 on_data(bytes(event.data))
             elif isinstance(event, h11.Data):
                 body += event.data
+                if pause_bytes is not None and len(body) >= pause_bytes and status in (0, 200):
+                    self._paused_parser = parser
+                    break
                 if len(body) > self._max_body_bytes:
                     if self._truncate:
                         break

@@ -52,7 +52,7 @@ def server_context(
     # Otherwise an OpenSSL 1.1 client could renegotiate endlessly, and each handshake costs the server more than the
     # client.
     context.options |= ssl.OP_NO_RENEGOTIATION
-    _load_certificate(context, certificate, key)
+    load_certificate(context, certificate, key)
     if protocols:
         context.set_alpn_protocols(list(protocols))
     if ca is not None:
@@ -69,7 +69,7 @@ def peer_client_context(certificate: Path, key: Path, ca: Path) -> ssl.SSLContex
     context = default_context(ca=ca)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False
-    _load_certificate(context, certificate, key)
+    load_certificate(context, certificate, key)
     return context
 
 
@@ -86,7 +86,9 @@ def check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
             pending.append(side)
 
 
-def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+    """Give a context its certificate. It raises the same errors as `server_context`."""
+
     def reject_passphrase() -> NoReturn:
         # Without this callback, OpenSSL prompts on the terminal, or fails with "Invalid argument" if there is none.
         raise EncryptedKeyError(f"{key} is encrypted")

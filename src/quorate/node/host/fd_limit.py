@@ -33,7 +33,7 @@ class FdLimit:
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
-        self._limit = _raise_fd_limit(self._needed_fds(SERVICES))
+        self._limit = raise_fd_limit(self._needed_fds(SERVICES))
         self._warning: asyncio.Handle | None = None
 
     def client_capacity(self, services: Collection[str]) -> int:
@@ -70,7 +70,7 @@ def max_connections_for(limit: int, reserved: int = RESERVED_FDS) -> int:
     return max(1, limit - min(reserved, limit // 2))
 
 
-def _raise_fd_limit(needed: int) -> int:
+def raise_fd_limit(needed: int) -> int:
     """Raise the soft limit toward the hard limit, and return the resulting soft limit. It is never lowered."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     target = max(needed, PREFERRED_FD_LIMIT)

@@ -33,7 +33,7 @@ from quorate.services.api import (
     RejectReason,
 )
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknownError, ServerError
+from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import ConsulStore
@@ -47,7 +47,7 @@ _REJECTIONS: Final[Mapping[RejectReason, tuple[int, str]]] = MappingProxyType(
     {
         RejectReason.NO_LEADER: (500, NO_LEADER),
         RejectReason.DISK_FULL: (500, "the write was rejected: the disk is full"),
-        RejectReason.STOPPING: (500, "the write was rejected: the node is stopping"),
+        RejectReason.STOPPING: (500, NODE_STOPPING),
         RejectReason.OVERLOADED: (429, "the write was rejected: too many writes are queued"),
     }
 )

@@ -12,6 +12,8 @@ from quorate.services.consul.dns.settings import MAX_RECORD_LIMIT, MAX_TTL_S, Dn
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting
 
+NODE_NAME = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
+
 
 @dataclass(frozen=True, slots=True)
 class ConsulConfig(ServiceConfig):
@@ -113,7 +115,7 @@ class ConsulConfig(ServiceConfig):
         secret = self.acl_management_token
         if secret and not (self.acl_enabled and UUID.fullmatch(secret)):
             yield "consul.acl_management_token", REDACTED, "must be a UUID, and needs consul.acl_enabled = true"
-        if not re.fullmatch(r"[\w.-]{0,128}", self.node_name, re.ASCII):
+        if self.node_name and not NODE_NAME.fullmatch(self.node_name):
             yield (
                 "consul.node_name",
                 self.node_name,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 NO_LEADER: Final = "No cluster leader"
+NODE_STOPPING: Final = "the write was rejected: the node is stopping"
 PERMISSION_DENIED: Final = "Permission denied"
 
 

@@ -12,6 +12,7 @@ from quorate.services.common.browse import DataBrowser
 from quorate.services.common.table import Row
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent.check_runner import CheckRunner
+from quorate.services.consul.agent.client_liveness import ClientLiveness
 from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.agent.timers import Timers
 from quorate.services.consul.api import snapshot
@@ -35,37 +36,12 @@ DRAIN_TIMEOUT_S: Final = 1.0
 """How long in-flight requests may take to finish when the node stops."""
 
 
-class ConsulFrontend:
-    """Serves the Consul API on one node. Implements `Frontend` and `OutboundResumer`."""
+class ComponentHost:
+    """Passes a group's events to the components of a backend, on a server or in a client agent."""
 
-    def __init__(self, store: ConsulStore, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
-        self.backend: Final = Backend(store, group, config, settings)
-        backend = self.backend
-        self._queries = BlockingQueries(backend)
-        self._components: list[Component] = backend.components
-        access_control = AccessControl(backend)
-        self._components += [access_control, self._queries, ResponseCache(backend)]
-        timers = Timers(backend)  # It must handle a restore before the components that set timers.
-        checks = CheckRunner(backend, timers)
-        config.quota.measure = lambda: store.size_bytes + checks.memory_bytes
-        self._components += [timers, Liveness(backend, timers), checks, TombstoneCollector(backend)]
-        dns = DnsService(backend, access_control.dns_authorizer)
-        self._components += [dns, DnsListener(backend, dns.ask, dns.settings, settings.recursor_addresses())]
-        self._components += [SessionTimers(backend), LeaderTransfer(backend), snapshot.RestoreTimer(backend, timers)]
-        self.router: Final = Router(backend)
-        options = HttpOptions(
-            config.limits.max_connections,
-            config.limits.max_request_bytes,
-            KEEP_ALIVE_S,
-            response_timeout_s=None,
-            allow_half_close=False,  # A parked query is freed as soon as its client disconnects.
-            connections=config.connections,
-            max_body_bytes_by_path={snapshot.PATH: snapshot.MAX_ARCHIVE_BYTES},
-            authorize_upload=self.router.authorize_upload,
-            find_operation=self.router.find_operation,
-        )
-        self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)
-        config.connections.has_authentication = lambda: bool(access_control.mode)
+    def __init__(self, backend: Backend) -> None:
+        self.backend: Final = backend
+        self._components, self._queries, store = backend.components, backend.component(BlockingQueries), backend.store
         self._watched_prefixes = tuple(prefix for each in self._components for prefix in each.watched_prefixes)
         self._changed_keys: dict[bytes, None] = {}
         """The watched rows that have changed since the last `on_rows_changed`."""
@@ -74,8 +50,7 @@ class ConsulFrontend:
         store.on_change = self._on_row_change
 
     async def start(self) -> None:
-        config, self._min_index = self.backend.config, self.backend.store.min_index
-        await self.server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
+        self._min_index = self.backend.store.min_index
         for component in self._components:
             await component.start()
 
@@ -83,28 +58,11 @@ class ConsulFrontend:
         for component in self._components:
             await self.backend.readable()
             await component.open()
-        await self.server.listener.start_serving()
 
     async def stop(self) -> None:
         self.backend.stop()
         for component in reversed(self._components):
             await component.stop()
-        await self.server.stop(DRAIN_TIMEOUT_S)
-
-    @property
-    def port(self) -> int:
-        return self.server.listener.port
-
-    @property
-    def dns_port(self) -> int:
-        return self.backend.component(DnsListener).server.port
-
-    async def enable_outbound(self) -> bool:
-        try:
-            await self.backend.submit(ResumeProbes())
-        except ConsulError:
-            return False
-        return True
 
     def _on_row_change(self, key: bytes, old_row: Row | None) -> None:
         self._queries.on_row_change(key, old_row)
@@ -157,6 +115,66 @@ class ConsulFrontend:
 
     def is_idle(self) -> bool:
         return self.backend.is_idle() and all(component.is_idle() for component in self._components)
+
+
+class ConsulFrontend(ComponentHost):
+    """Serves the Consul API on one node. Implements `Frontend` and `OutboundResumer`."""
+
+    def __init__(self, store: ConsulStore, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
+        backend = Backend(store, group, config, settings)
+        access_control = AccessControl(backend)
+        backend.components += [access_control, BlockingQueries(backend), ResponseCache(backend)]
+        timers = Timers(backend)  # It must handle a restore before the components that set timers.
+        checks = CheckRunner(backend, timers)
+        config.quota.measure = lambda: store.size_bytes + checks.memory_bytes
+        backend.components += [timers, Liveness(backend, timers), checks, TombstoneCollector(backend)]
+        dns = DnsService(backend, access_control.dns_authorizer)
+        backend.components += [dns, DnsListener(backend, dns.ask, dns.settings, settings.recursor_addresses())]
+        backend.components += [SessionTimers(backend), LeaderTransfer(backend), snapshot.RestoreTimer(backend, timers)]
+        backend.components.append(ClientLiveness(backend, timers))
+        super().__init__(backend)
+        self.router: Final = Router(backend)
+        options = HttpOptions(
+            config.limits.max_connections,
+            config.limits.max_request_bytes,
+            KEEP_ALIVE_S,
+            response_timeout_s=None,
+            allow_half_close=False,  # A parked query is freed as soon as its client disconnects.
+            connections=config.connections,
+            max_body_bytes_by_path={snapshot.PATH: snapshot.MAX_ARCHIVE_BYTES},
+            authorize_upload=self.router.authorize_upload,
+            find_operation=self.router.find_operation,
+        )
+        self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)
+        config.connections.has_authentication = lambda: bool(access_control.mode)
+
+    async def start(self) -> None:
+        config = self.backend.config
+        await self.server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
+        await super().start()
+
+    async def open(self) -> None:
+        await super().open()
+        await self.server.listener.start_serving()
+
+    async def stop(self) -> None:
+        await super().stop()
+        await self.server.stop(DRAIN_TIMEOUT_S)
+
+    @property
+    def port(self) -> int:
+        return self.server.listener.port
+
+    @property
+    def dns_port(self) -> int:
+        return self.backend.component(DnsListener).server.port
+
+    async def enable_outbound(self) -> bool:
+        try:
+            await self.backend.submit(ResumeProbes())
+        except ConsulError:
+            return False
+        return True
 
     def stats(self) -> dict[str, int]:
         stats = {"connections": len(self.server.connections), "requests": self.router.request_count}

@@ -30,7 +30,25 @@ MAX_CACHED_RULES: Final = 100_000
 RETRY_INTERVAL_MS: Final = 500
 
 
-class AccessControl(Component):
+class TokenResolver(Component):
+    """Finds the permissions of a request's token. This base class has no tokens, and allows everything."""
+
+    mode = Mode.DISABLED
+
+    def resolve(self, secret: str) -> Authorizer:
+        return ALLOW_ALL
+
+    def find_token(self, secret: str) -> Token | None:
+        return None
+
+    def keys_of(self, secret: str) -> Sequence[bytes]:
+        return ()
+
+    def is_powerless(self, secret: str) -> bool:
+        return False
+
+
+class AccessControl(TokenResolver):
     """This node's ACL enforcement. It also publishes the node's settings, and deletes expired tokens."""
 
     watched_prefixes = (acl_rows.MODES, acl_rows.VERSIONS + acl_rows.POLICIES, acl_rows.VERSIONS + acl_rows.ROLES)

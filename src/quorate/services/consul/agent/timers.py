@@ -53,10 +53,10 @@ class Timers(ExpiryComponent):
         """Restart a timer with the next report to the leader, which may be lost."""
         self._keepalives.active[_id_of(name)] = None
 
-    async def renew(self, name: bytes) -> bool:
+    async def renew(self, name: bytes, *, is_urgent: bool = True) -> bool:
         """Restart a timer. Return False if it was stopped or replaced, or no leader confirmed the renewal in time."""
         id_ = _id_of(name)
-        return id_ in self._timers and bool(await self._renew(id_))
+        return id_ in self._timers and bool(await self._renew(id_, is_urgent=is_urgent))
 
     def on_restored(self) -> None:
         for id_ in [*self._timers]:

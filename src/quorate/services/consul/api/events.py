@@ -14,6 +14,7 @@ import msgspec
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.net.http1.messages import HandlerResult, Response
+from quorate.services.consul.agent.client_liveness import ClientLiveness
 from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.api.request import Request, Route
@@ -40,7 +41,8 @@ async def fire(request: Request) -> Response:
     event = Event(backend.new_uuid(), name, payload, node, service, tag)
     if node or service:
         await backend.sync()
-        steps = _find_agents(backend.store, [agent.node.name for agent in backend.component(Liveness).agents()], event)
+        known = backend.component(Liveness).agents() + backend.component(ClientLiveness).agents()
+        steps = _find_agents(backend.store, [agent.node.name for agent in known], event)
         try:
             agents = await backend.config.scheduler.run(steps, Priority.BULK, request.client)
         except FilterError as error:
@@ -59,7 +61,7 @@ def _find_agents(state: State, names: list[str], event: Event) -> Steps[tuple[st
     def has_service(agent: str) -> Steps[bool]:
         for _, _, data in state.scan(catalog_rows.make_key(catalog_rows.SERVICE_PREFIX, agent)):
             service = catalog_rows.decode_service(data)
-            if service.is_managed and matches_service(service.id):
+            if service.id != catalog_rows.CONSUL_SERVICE and matches_service(service.id):
                 if not event.tag_filter:
                     return True
                 for tag in service.tags:
@@ -74,6 +76,7 @@ def _find_agents(state: State, names: list[str], event: Event) -> Steps[tuple[st
         is_match = matches_node(name) and (not event.service_filter or (yield from has_service(name)))
         if is_match:
             agents.append(catalog_rows.fold_case(name))
+        yield 5
     return tuple(agents)
 
 
@@ -86,7 +89,7 @@ def _compile(kind: str, pattern: str) -> Steps[Callable[[str], bool]]:
 
 
 def list_events(request: Request) -> HandlerResult:
-    name, agent = request.query.get("name"), catalog_rows.fold_case(request.backend.node_name)
+    name, agent = request.query.get("name"), catalog_rows.fold_case(request.agent_name)
 
     def read(state: State) -> Found:
         authorizer, items = request.authorizer, []

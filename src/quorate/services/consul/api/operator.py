@@ -13,11 +13,12 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from quorate._version import __version__
-from quorate.common.security.principal import Principal
+from quorate.common.security.principal import ANONYMOUS, Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
 from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
 from quorate.services.consul.agent.liveness import Liveness, agent_id
+from quorate.services.consul.agent.protocol import AGENT_HEADER
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError, ServerError
@@ -35,7 +36,7 @@ _OPERATOR_HINT: Final = (
 def require_operator(request: Request, action: str) -> Principal:
     """Return the operator of the cluster who sent the request. Raise `ConsulError` if there is none."""
     http, config = request.http, request.backend.config
-    principal = http.principal
+    principal = ANONYMOUS if AGENT_HEADER in http.headers else http.principal  # That certificate is not the caller's.
     if config.cluster is not None and not config.cluster.is_authorized(principal):
         scheme, _, token = http.headers.get("authorization", "").partition(" ")
         operator = config.cluster.operator_by_token(token.strip() if scheme.lower() == "bearer" else request.token)

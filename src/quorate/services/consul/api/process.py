@@ -24,7 +24,7 @@ MAX_BUFFERED_LINES: Final = 512
 """A client of `monitor` that falls further behind loses the oldest lines."""
 _LOGGER: Final = logging.getLogger("quorate")
 _FORMATTER: Final = logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s")
-_LEVELS: Final = MappingProxyType(
+LOG_LEVELS: Final = MappingProxyType(
     {
         "trace": logging.DEBUG,
         "debug": logging.DEBUG,
@@ -67,7 +67,7 @@ def monitor(request: Request) -> StreamingResponse:
     backend, name = request.backend, request.query.get("loglevel") or "info"
     request.authorizer.require("agent", backend.node_name, "read")
     with as_cluster_operator(request, "read a node's log"):
-        if (level := _LEVELS.get(name.lower())) is None:
+        if (level := LOG_LEVELS.get(name.lower())) is None:
             raise ConsulError(400, f"Bad request: Unknown log level: {name}")
         if not _LOGGER.isEnabledFor(level):
             raise ConsulError(400, f"Bad request: this node does not log at the level {name}; see log.level")
@@ -102,10 +102,10 @@ def leave(request: Request) -> Response:
 
 
 def set_token(request: Request) -> Response:
-    """Refuse to set a token. Quorate's agents write to the log directly, and need none."""
+    """Refuse to set a token. A server writes to the log directly, and needs none."""
     if not request.backend.component(AccessControl).mode:
         raise ConsulError(401, "ACL support disabled")
-    raise ConsulError(501, "Quorate's agents have no tokens: give policies to the anonymous token, or set dns_token")
+    raise ConsulError(501, "Quorate's servers have no tokens: give policies to the anonymous token, or set dns_token")
 
 
 ROUTES: Final = (

@@ -27,7 +27,8 @@ from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import CONNECTION_CLOSE, DeferredResponse, HandlerResult, Response, StreamingResponse
 from quorate.services.api import Cost
-from quorate.services.consul.acl.access_control import AccessControl
+from quorate.services.consul.acl.access_control import TokenResolver
+from quorate.services.consul.agent.protocol import AGENT_HEADER
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
 from quorate.services.consul.api.body import decode_body
 from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, BodyWriter, LargeBody
@@ -51,13 +52,23 @@ SMALL_INPUT_BYTES: Final = 2 << 10
 EMPTY: Final = Response(HTTPStatus.OK, TEXT, b"")
 NOT_FOUND: Final = Response(HTTPStatus.NOT_FOUND, TEXT, b"")
 _TOKEN_PATH: Final = "/v1/acl/token/"
+_EVENTS_PATH: Final = "/v1/event/list"
 _TRUE: Final = Response(HTTPStatus.OK, JSON, b"true")
 _encode_json: Final = msgspec.json.Encoder().encode
 
 
 @lru_cache(maxsize=128)
-def _parse_query(query: str) -> Mapping[str, str]:
+def parse_query(query: str) -> Mapping[str, str]:
     return dict(reversed(parse_qsl(query, keep_blank_values=True)))
+
+
+def parse_wait_s(query: Mapping[str, str]) -> float:
+    """Return how long a blocking query waits, without the jitter. Raises `ConsulError`."""
+    try:
+        wait_s = parse_duration_ns(query.get("wait") or "0") / SECOND_NS
+    except ValueError:
+        raise ConsulError(400, "Invalid wait time") from None
+    return min(wait_s, MAX_WAIT_S) if wait_s > 0 else DEFAULT_WAIT_S
 
 
 class Route(NamedTuple):
@@ -90,14 +101,14 @@ class Request:
         route_path: str,
         backend: Backend,
         queries: BlockingQueries,
-        access_control: AccessControl,
+        access_control: TokenResolver,
     ) -> None:
         self.http: Final = http
         self.route_path: Final = route_path
         self.tail: Final = unquote(http.path[len(route_path) :])
         """The decoded part of the path that follows the route's prefix."""
         self.backend: Final = backend
-        self.query: Final = _parse_query(http.query)
+        self.query: Final = parse_query(http.query)
         """The first value of each query parameter. A flag has the value ""."""
         self.audit_details: object = None
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
@@ -116,6 +127,11 @@ class Request:
         scheme, _, bearer = headers.get("authorization", "").partition(" ")
         token = self.query.get("token") or headers.get("x-consul-token")
         return token or (bearer.strip() if scheme.lower() == "bearer" else "")
+
+    @property
+    def agent_name(self) -> str:
+        """The node of the agent that the client has contacted. It is only a default, and proves nothing."""
+        return self.http.headers.get(AGENT_HEADER, self.backend.node_name)
 
     @property
     def authorizer(self) -> Authorizer:
@@ -297,17 +313,13 @@ class Request:
         return read.response
 
     def _parse_blocking(self) -> tuple[int, float]:
-        try:
-            wait_s = parse_duration_ns(self.query.get("wait") or "0") / SECOND_NS
-        except ValueError:
-            raise ConsulError(400, "Invalid wait time") from None
+        wait_s = parse_wait_s(self.query)
         try:
             seen_index = (self.uint("index") or 0) if self.query.get("index") else 0
         except ConsulError:
             raise ConsulError(400, "Invalid index") from None
         if not seen_index:
             return 0, 0.0
-        wait_s = min(wait_s, MAX_WAIT_S) if wait_s > 0 else DEFAULT_WAIT_S
         # The jitter spreads out the clients that were woken together.
         return seen_index, wait_s * (1 + self.backend.group.random.randrange(0, 1_000) / 16_000)
 
@@ -335,7 +347,8 @@ class _Read:
 
     def identity(self) -> Hashable:
         http = self._request.http
-        return http.path, self._request.token, self._request.selection, http.headers.get("accept"), http.body
+        agent = self._request.agent_name if http.path == _EVENTS_PATH else ""  # Each agent has its own events.
+        return http.path, self._request.token, self._request.selection, http.headers.get("accept"), http.body, agent
 
     def client(self) -> ClientId:
         return self._request.client

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import quote, unquote
@@ -14,11 +14,12 @@ from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
 from quorate.net.http1.rebinding import foreign_host
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
-from quorate.services.consul.acl.access_control import AccessControl
+from quorate.services.consul.acl.access_control import TokenResolver
+from quorate.services.consul.agent import protocol
 from quorate.services.consul.api import acl, events, kv, operator, process, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.body import MAX_ITEMS
-from quorate.services.consul.api.discovery import agent, catalog, health, members
+from quorate.services.consul.api.discovery import agent, catalog, client_agents, health, members
 from quorate.services.consul.api.request import SMALL_INPUT_BYTES, TEXT, Request, Route
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
@@ -35,11 +36,14 @@ ROUTES: Final[tuple[Route, ...]] = (
     *health.ROUTES,
     *members.ROUTES,
     *agent.ROUTES,
+    *client_agents.ROUTES,
     *txn.ROUTES,
     *sessions.ROUTES,
 )
 _LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
 """These answer also without a quorum."""
+_ROUTINE_PATHS: Final = (protocol.HEARTBEAT_PATH, protocol.DNS_PATH)
+"""These need no read index and are not audited. The leader confirms a heartbeat, and DNS works without a quorum."""
 _PARAMETER_BYTES: Final = 150
 """The memory of a parsed query parameter, without its text."""
 _MAX_PREFIX_SEGMENTS: Final = 6
@@ -57,7 +61,7 @@ _UNSUPPORTED_SCOPES: Final = (
 """The query parameters that select other data than this cluster's, each with the name of its feature."""
 
 
-def _check_path(http: messages.Request) -> Response | None:
+def check_path(http: messages.Request) -> Response | None:
     """Refuse a path with control characters, and redirect one with empty or dot segments, as Consul does."""
     path = http.path
     if "%" in path:
@@ -77,6 +81,18 @@ def _check_path(http: messages.Request) -> Response | None:
     return None
 
 
+def check_origin(listen_host: str, http: messages.Request) -> None:
+    """Raise `ConsulError` if a request comes from a monitoring client or a web page."""
+    if http.principal.is_observer:
+        raise ConsulError(403, OBSERVER_DENIED_MESSAGE)
+    if host := foreign_host(listen_host, http):
+        raise ConsulError(421, f"this node listens only on a loopback address, and does not serve the host {host}")
+    # Browsers send a GET or a POST to another site without a CORS preflight.
+    is_cross_site = http.headers.get("sec-fetch-site") in ("cross-site", "same-site")
+    if is_cross_site or (http.method == "POST" and "origin" in http.headers):
+        raise ConsulError(403, "requests from web pages are not allowed")
+
+
 def _has_large_json(http: messages.Request) -> bool:
     return len(http.body) > SMALL_INPUT_BYTES and http.method == "PUT" and not http.path.startswith("/v1/kv/")
 
@@ -91,19 +107,20 @@ def _parsing_work(http: messages.Request) -> int:
 class Router:
     """Passes each HTTP request to its handler, and turns errors into responses."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, routes: Sequence[Route] = ROUTES, request_type: type[Request] = Request) -> None:
+        self._request_type = request_type
         self.request_count = 0
         self._backend = backend
         self._queries = backend.component(BlockingQueries)
-        self._access_control = backend.component(AccessControl)
+        self._access_control = backend.component(TokenResolver)
         self._handlers: dict[str, dict[str, Callable[[Request], HandlerResult]]] = {}
-        for route in ROUTES:
+        for route in routes:
             self._handlers.setdefault(route.path, {})[route.method] = route.handler
         metrics = backend.config.request_metrics
         self._other_operation = metrics.operation(OTHER_OPERATION)
         self._operations = {
             (route.method, route.path, waits): metrics.operation(f"{route.method} {route.path}", is_long_running=waits)
-            for route in ROUTES
+            for route in routes
             for waits in (False, True)
         }
 
@@ -118,7 +135,7 @@ class Router:
         if self._backend.store.is_applying:
             return self._handle_later(http)
         self.request_count += 1
-        if (rejection := _check_path(http)) is not None:
+        if (rejection := check_path(http)) is not None:
             return rejection
         prefix = self._match(http.path)
         if prefix is None:
@@ -131,7 +148,7 @@ class Router:
             if http.method == "OPTIONS":
                 return Response(HTTPStatus.OK, TEXT, b"", allow)
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, TEXT, f"method {http.method} not allowed".encode(), allow)
-        request = Request(http, prefix, self._backend, self._queries, self._access_control)
+        request = self._request_type(http, prefix, self._backend, self._queries, self._access_control)
         try:
             self._check(request, prefix)
             if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH or _has_large_json(http):
@@ -156,14 +173,7 @@ class Router:
 
     def _check(self, request: Request, route_path: str) -> None:
         http = request.http
-        if http.principal.is_observer:
-            raise ConsulError(403, OBSERVER_DENIED_MESSAGE)
-        if host := foreign_host(self._backend.config.host, http):
-            raise ConsulError(421, f"this node listens only on a loopback address, and does not serve the host {host}")
-        # Browsers send a GET or a POST to another site without a CORS preflight.
-        is_cross_site = http.headers.get("sec-fetch-site") in ("cross-site", "same-site")
-        if is_cross_site or (http.method == "POST" and "origin" in http.headers):
-            raise ConsulError(403, "requests from web pages are not allowed")
+        check_origin(self._backend.config.host, http)
         if http.headers.get("x-consul-namespace") or http.headers.get("x-consul-partition"):
             raise ConsulError(400, "Bad request: Invalid header: Quorate does not support namespaces and partitions")
         if request.query:
@@ -175,7 +185,9 @@ class Router:
 
     def _is_audited(self, http: messages.Request) -> bool:
         audit = self._backend.config.audit
-        return audit is not None and (audit.logs_reads if http.method == "GET" else audit.logs_writes)
+        if audit is None or http.path.startswith(_ROUTINE_PATHS):
+            return False
+        return audit.logs_reads if http.method == "GET" else audit.logs_writes
 
     async def _handle_guarded(self, request: Request, handler: Callable[[Request], HandlerResult]) -> AnyResponse:
         """Run a handler with the caller's current permissions, and record the outcome in the audit log."""
@@ -209,7 +221,7 @@ class Router:
 
     def _needs_read_index(self, request: Request) -> bool:
         if request.http.method != "GET":
-            return True
+            return request.route_path not in _ROUTINE_PATHS
         is_leaderless = self._backend.group.leadership.leader is None
         return not (request.is_stale or (is_leaderless and request.http.path in _LOCAL_PATHS))
 

@@ -46,7 +46,7 @@ class _CreateBody(Body):
 def create(request: Request) -> HandlerResult:
     body = request.decode(_CreateBody) if request.http.body else _CreateBody()
     lock_delay_ns = _parse_lock_delay_ns(body.lock_delay)
-    node = request.backend.node_name if body.node is None else body.node
+    node = request.agent_name if body.node is None else body.node
     if not node:
         raise ConsulError(500, "Must provide Node")
     if (registered := get_node(request.backend.store.table, node)) is not None:

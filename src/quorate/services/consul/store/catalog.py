@@ -1,8 +1,9 @@
 """The commands that change the Consul catalog, and the functions that apply them.
 
-In Consul, each agent owns the registrations that it has received and copies them to the catalog. Here they go straight
-into the log, marked as *managed*. The catalog endpoints cannot change managed rows, because Consul's agent would undo
-such a change a minute later. Only the `agent` component changes an agent's node, `consul` service and serfHealth check.
+Each agent owns the registrations that it has received. Those of a server go straight into the log, marked as *managed*.
+The catalog endpoints cannot change managed rows, because Consul's agent would undo such a change a minute later. Nor
+can they change an agent's node, `consul` service or serfHealth check. A client agent keeps its managed rows in a store
+of its own. Their copies in the cluster's catalog are ordinary rows, which that agent repairs.
 
 A command validates everything before it changes the first row. A row that would stay the same is not written, so a
 repeated registration or heartbeat uses no index and wakes no blocking query. The result of a command is a `Failure`, or
@@ -36,6 +37,8 @@ from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Hand
 
 MAX_COPIED_BYTES: Final = 4 << 20
 """Each check holds a copy of its service's name and tags. This limits the copies that one command writes."""
+VERSION_MISMATCH: Final = 412
+"""The status of a client agent's command that another one has overtaken. See `catalog_rows.client_agent_key`."""
 
 
 class Register(Command, frozen=True, tag=30):
@@ -130,6 +133,34 @@ class RemoveCriticalService(Command, frozen=True, tag=40):
     status_index: int
 
 
+class RegisterClientAgent(Command, frozen=True, tag=41):
+    """Creates or updates a client agent's node, and marks it as alive. A failed agent with the same name is replaced.
+
+    This and the next two commands fail unless the agent has `version`, and their result is its new version.
+    """
+
+    node: Node
+    version: int
+
+
+class UpdateClientAgent(Command, frozen=True, tag=42):
+    """Writes or removes a service and checks on a client agent's node."""
+
+    node: str
+    version: int
+    service: Service | None = None
+    checks: tuple[Check, ...] = ()
+    removed_service_id: str = ""
+    removed_check_id: str = ""
+
+
+class RemoveClientAgent(Command, frozen=True, tag=43):
+    """Removes a client agent, with its services, checks and sessions."""
+
+    node: str
+    version: int
+
+
 # --- the catalog endpoints -----------------------------------------------------------------------
 
 
@@ -175,8 +206,7 @@ def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
         if _is_protected_check(table, name, command.check_id):
             return _owned_by_agent(f'check "{command.check_id}"', name)
         return (yield from _delete_check(state, rows.get_check(table, name, command.check_id)))
-    health = rows.get_check(table, name, SERF_CHECK_ID)
-    if _is_agent(table, name) and health is not None and health.status == PASSING:
+    if _is_server(table, name) and rows.is_alive(table, name):
         return Failure(400, f'Node "{name}" is a member of the cluster; it leaves the catalog when it is removed')
     return (yield from _delete_node(state, name))
 
@@ -220,9 +250,13 @@ def _is_agent(table: Table, name: str) -> bool:
     return node is not None and node.is_agent
 
 
+def _is_server(table: Table, name: str) -> bool:
+    return _is_agent(table, name) and table.get(rows.client_agent_key(name)) is None
+
+
 def _is_protected_service(table: Table, node: str, service_id: str) -> bool:
     service = rows.get_service(table, node, service_id)
-    return service is not None and (service.is_managed or (service.id == CONSUL_SERVICE and _is_agent(table, node)))
+    return service is not None and (service.is_managed or (service.id == CONSUL_SERVICE and _is_server(table, node)))
 
 
 def _is_protected_check(table: Table, node: str, check_id: str) -> bool:
@@ -238,6 +272,8 @@ def _owned_by_agent(subject: str, node: str) -> Failure:
 
 
 def register_agent(state: State, command: RegisterAgent) -> Steps[bool | Failure]:
+    if state.get(rows.client_agent_key(command.node.name)) is not None:  # A server takes its name from a client agent.
+        yield from _delete_node(state, command.node.name)
     node = yield from _put_node(state, replace(command.node, is_agent=True))
     if command.service is not None:
         yield from _put_service(state, replace(command.service, node=node.name, is_managed=False))
@@ -251,11 +287,13 @@ def set_agent_health(state: State, command: SetAgentHealth) -> Steps[bool | Fail
     status = PASSING if command.is_alive else CRITICAL
     output = "Agent alive and reachable" if command.is_alive else "Agent not live or unreachable"
     yield from _put_checks(state, [Check(node.name, SERF_CHECK_ID, "Serf Health Status", status, output)])
+    if node.is_client:
+        _raise_version(state, node.name)
     return True
 
 
 def remove_agent(state: State, command: RemoveAgent) -> Steps[bool | Failure]:
-    return _is_agent(state.table, command.node) and (yield from _delete_node(state, command.node))
+    return _is_server(state.table, command.node) and (yield from _delete_node(state, command.node))
 
 
 def add_service(state: State, command: AddService) -> Steps[bool | Failure]:
@@ -263,7 +301,7 @@ def add_service(state: State, command: AddService) -> Steps[bool | Failure]:
     node = rows.get_node(state.table, service.node)
     if node is None or not node.is_agent:
         return _unknown_agent(service.node)
-    if failure := _check_reserved_ids(service.id, command.checks):
+    if failure := check_reserved_ids(service.id, command.checks):
         return failure
     if failure := _check_copied_bytes(state, node.name, service, [service.id] * len(command.checks)):
         return failure
@@ -288,7 +326,7 @@ def add_check(state: State, command: AddCheck) -> Steps[bool | Failure]:
         service = rows.get_service(state.table, node.name, check.service_id)
         if service is None or not service.is_managed:
             return Failure(500, f'ServiceID "{check.service_id}" does not exist')
-    if failure := _check_reserved_ids("", (check,)):
+    if failure := check_reserved_ids("", (check,)):
         return failure
     yield from _put_checks(state, [_as_managed(state, replace(check, node=node.name))])
     return True
@@ -323,7 +361,7 @@ def _unknown_agent(node: str) -> Failure:
     return Failure(500, f'The agent "{node}" is not in the catalog yet; retry')
 
 
-def _check_reserved_ids(service_id: str, checks: tuple[Check, ...]) -> Failure | None:
+def check_reserved_ids(service_id: str, checks: tuple[Check, ...]) -> Failure | None:
     if rows.fold_case(service_id) == CONSUL_SERVICE:
         return Failure(400, f'The service ID "{CONSUL_SERVICE}" is reserved for the servers; choose another ID')
     if any(rows.fold_case(check.id) == rows.fold_case(SERF_CHECK_ID) for check in checks):
@@ -336,6 +374,59 @@ def _as_managed(state: State, check: Check) -> Check:
     if old is not None and old.is_managed:
         check = replace(check, status=old.status, output=old.output)
     return replace(check, is_managed=True)
+
+
+# --- client agents -------------------------------------------------------------------------------
+
+
+def register_client_agent(state: State, command: RegisterClientAgent) -> Steps[int | Failure]:
+    node = replace(command.node, is_agent=True, is_client=True)
+    if state.index_of(rows.client_agent_key(node.name)) != command.version:
+        return _version_mismatch()
+    old = rows.get_node(state.table, node.name)
+    if old is not None and (old.is_client, old.id, old.address) != (True, node.id, node.address):
+        if _is_server(state.table, old.name) or (old.is_client and rows.is_alive(state.table, old.name)):
+            holder = f"node {old.id} with name {old.name} ({old.address})"
+            return Failure(409, f"Node name {node.name} is reserved by {holder}; give each host its own node_name")
+        yield from _delete_node(state, old.name)
+    yield from _put_node(state, node)
+    yield from set_agent_health(state, SetAgentHealth(node.name, is_alive=True))
+    return state.next_index
+
+
+def update_client_agent(state: State, command: UpdateClientAgent) -> Steps[int | Failure]:
+    name = command.node
+    if not _has_version(state, name, command.version):
+        return _version_mismatch()
+    if command.removed_service_id or command.removed_check_id:
+        result = yield from deregister(state, Deregister(name, command.removed_service_id, command.removed_check_id))
+    elif failure := check_reserved_ids(command.service.id if command.service else "", command.checks):
+        return failure
+    else:
+        result = yield from register(state, Register(Node(name), command.service, command.checks, skip_node_update=True))
+    if isinstance(result, Failure):
+        return Failure(409, result.message)  # The agent takes status 500 for an outage.
+    return _raise_version(state, name)
+
+
+def remove_client_agent(state: State, command: RemoveClientAgent) -> Steps[int | Failure]:
+    if not _has_version(state, command.node, command.version):
+        return _version_mismatch()
+    yield from _delete_node(state, command.node)
+    return 0
+
+
+def _has_version(state: State, node: str, version: int) -> bool:
+    return 0 < version == state.index_of(rows.client_agent_key(node))
+
+
+def _raise_version(state: State, node: str) -> int:
+    state.put(rows.client_agent_key(node), rows.node_key(node))
+    return state.next_index
+
+
+def _version_mismatch() -> Failure:
+    return Failure(VERSION_MISMATCH, "The agent's node has changed in the meantime; retry")
 
 
 # --- rows ----------------------------------------------------------------------------------------
@@ -522,5 +613,8 @@ HANDLERS: Final[Handlers] = MappingProxyType(
         RemoveCheck: remove_check,
         UpdateCheck: update_check,
         RemoveCriticalService: remove_critical_service,
+        RegisterClientAgent: register_client_agent,
+        UpdateClientAgent: update_client_agent,
+        RemoveClientAgent: remove_client_agent,
     }
 )

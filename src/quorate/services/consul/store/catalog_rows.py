@@ -30,7 +30,7 @@ MAINTENANCE: Final = "maintenance"
 SERF_CHECK_ID: Final = "serfHealth"
 """The check that tells whether an agent is alive."""
 CONSUL_SERVICE: Final = "consul"
-"""The name and ID of the service that every agent provides."""
+"""The name and ID of the service that every server provides."""
 
 
 class Node(msgspec.Struct, frozen=True, array_like=True):
@@ -42,9 +42,11 @@ class Node(msgspec.Struct, frozen=True, array_like=True):
     tagged_addresses: dict[str, str] | None = None
     meta: dict[str, str] | None = None
     is_agent: bool = False
-    """True for a Quorate node, and false for a node that a client has added through /v1/catalog/register."""
+    """True for a server or a client agent, and false for a node that was added through /v1/catalog/register."""
     create_index: int = 0
     modify_index: int = 0
+    is_client: bool = False
+    """True for a client agent."""
 
 
 class Service(msgspec.Struct, frozen=True, array_like=True):
@@ -158,6 +160,7 @@ SERVICE_PREFIX: Final = b"cs"
 CHECK_PREFIX: Final = b"cc"
 # The data of a secondary index's row is the key of the row that it refers to.
 NODES_BY_ID: Final = b"cI"
+CLIENT_AGENTS: Final = b"cA"
 SERVICES_BY_NAME: Final = b"cN"
 MANAGED_SERVICES_BY_ID: Final = b"cS"
 CHECKS_BY_SERVICE: Final = b"cV"
@@ -206,7 +209,13 @@ def check_key(node: str, check_id: str) -> bytes:
 
 def node_links(node: Node) -> list[bytes]:
     """Return the keys under which the secondary indexes refer to a node."""
-    return [make_key(NODES_BY_ID, node.id, node.name)] if node.id else []
+    links = [make_key(NODES_BY_ID, node.id, node.name)] if node.id else []
+    return [*links, client_agent_key(node.name)] if node.is_client else links
+
+
+def client_agent_key(node: str) -> bytes:
+    """Return the key of a client agent's link. Its index is the agent's *version*, which each of its writes raises."""
+    return make_key(CLIENT_AGENTS, node)
 
 
 def service_links(service: Service) -> list[bytes]:
@@ -269,8 +278,14 @@ def get_check(table: Table, node: str, check_id: str) -> Check | None:
     return None if row is None else decode_check(row[1])
 
 
+def is_alive(table: Table, node: str) -> bool:
+    """Return whether a node's serfHealth check is passing."""
+    health = get_check(table, node, SERF_CHECK_ID)
+    return health is not None and health.status == PASSING
+
+
 def nodes_with_id(table: Table, node_id: str) -> list[Node]:
-    """Return the nodes with this ID. Only a renamed agent has several, until its former name is removed."""
+    """Return the nodes with this ID. Only renamed or cloned agents share one."""
     return [decode_node(data) for data in _follow(table, make_key(NODES_BY_ID, node_id))]
 
 

@@ -114,6 +114,7 @@ _CHECKS: Final[Mapping[bytes, Callable[[State, bytes, bytes], bool]]] = MappingP
         catalog_rows.SERVICE_PREFIX: _is_service,
         catalog_rows.CHECK_PREFIX: _is_check,
         catalog_rows.NODES_BY_ID: _is_node_link,
+        catalog_rows.CLIENT_AGENTS: _is_node_link,
         catalog_rows.SERVICES_BY_NAME: _is_service_link,
         catalog_rows.MANAGED_SERVICES_BY_ID: _is_service_link,
         catalog_rows.CHECKS_BY_SERVICE: _is_check_link,

@@ -88,7 +88,7 @@ async def register(request: Request) -> Response:
     limit_checks(body.checks)
     command = catalog.Register(
         Node(body.node, body.address, body.id, body.tagged_addresses, body.node_meta),
-        None if body.service is None else _to_service(body.node, body.service),
+        None if body.service is None else to_service(body.node, body.service),
         tuple(check.to_check(body.node) for check in (*body.checks, body.check) if check is not None),
         body.skip_node_update,
     )
@@ -113,7 +113,7 @@ def _validate_target(request: Request, body: RegisterBody | DeregisterBody) -> N
         raise ConsulError(500, "Must provide node")
 
 
-def _to_service(node: str, body: CatalogServiceBody) -> Service:
+def to_service(node: str, body: CatalogServiceBody) -> Service:
     if not body.service and body.id:
         raise ConsulError(500, "Must provide service name with ID")
     if not body.service:

@@ -1,0 +1,238 @@
+"""The settings in a client agent's files. They have Consul's names, and docs/reference/consul-agent.md explains them.
+
+Each struct checks its own values when it is created, so that an error can name the file.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from types import MappingProxyType
+from typing import Annotated, Any, Final, Literal, TypeAlias
+
+import msgspec
+
+from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
+from quorate.services.consul.api.discovery.definitions import AgentServiceBody, CheckRegistrationBody, find_meta_error
+from quorate.services.consul.api.process import LOG_LEVELS
+from quorate.services.consul.config import NODE_NAME
+from quorate.services.consul.dns.settings import DnsSettings, parse_recursor
+from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
+from quorate.services.consul.uuids import UUID
+
+Port: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=65_535)]
+"""A value below 1 disables the listener."""
+Secret: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[!-~]*\Z", max_length=1_024)]
+
+GOSSIP_SETTING: Final = re.compile(
+    r"(encrypt|gossip_[lw]an|serf_[lw]an|reconnect_timeout|retry_(interval|max))\w*|ports\.(serf_[lw]an|server)"
+    r"|(retry|start)_join_wan|advertise_reconnect_timeout|rejoin_after_leave|disable_(coordinates|keyring_file)|protocol"
+)
+"""The settings of Consul's gossip protocol, which have no effect."""
+FIXED_SETTINGS: Final[MappingProxyType[str, Any]] = MappingProxyType(
+    {
+        **dict.fromkeys(("server", "bootstrap", "ui", "enable_debug", "enable_syslog", "enable_script_checks"), False),
+        **dict.fromkeys(("disable_update_check", "disable_anonymous_signature", "disable_remote_exec"), True),
+        **dict.fromkeys(("disable_host_node_id", "dns_config.allow_stale"), True),
+        **dict.fromkeys(("connect", "ui_config", "peering"), (("enabled", False),)),
+        **dict.fromkeys(("ports.grpc", "ports.grpc_tls"), -1),
+    }
+)
+"""The settings that are accepted only with the value that describes Quorate's behavior."""
+ADVICE: Final = MappingProxyType(
+    {
+        "server": "run `quorate node` on servers",
+        "enable_script_checks": "it would let API clients run commands; use enable_local_script_checks",
+        "watches": "run `consul watch` as a service of its own",
+        "connect": "Quorate has no service mesh",
+        "ports.grpc": "Quorate has no service mesh",
+        "auto_encrypt": "create a certificate with `quorate certs client NAME`",
+        "log_file": "the agent logs to standard error",
+    }
+)
+AUTOMATIC_ADDRESS: Final = re.compile(r"|0\.0\.0\.0|\[?::\]?|\{\{ *GetPrivateIP *\}\}")
+
+
+class CheckSettings(CheckRegistrationBody):
+    """A `check` block."""
+
+    token: Secret = ""
+
+
+class ServiceSettings(AgentServiceBody):
+    """A `service` block."""
+
+    token: Secret = ""
+    checks: tuple[CheckSettings, ...] = ()
+
+
+class Ports(msgspec.Struct, frozen=True):
+    """The `ports` block."""
+
+    http: Port = 8500
+    https: Port = -1
+    dns: Port = 8600
+
+
+class Addresses(msgspec.Struct, frozen=True):
+    """The `addresses` block. Each defaults to `client_addr`."""
+
+    http: str = ""
+    https: str = ""
+    dns: str = ""
+
+
+class TokenSettings(msgspec.Struct, frozen=True):
+    """The `acl.tokens` block."""
+
+    default: Secret = ""
+    agent: Secret = ""
+    agent_recovery: Secret = ""
+    config_file_service_registration: Secret = ""
+    dns: Secret = ""
+
+
+class AclSettings(msgspec.Struct, frozen=True):
+    """The `acl` block. Once the agent has reached the servers, they decide whether and how ACLs are enforced."""
+
+    enabled: bool = False
+    default_policy: Literal["allow", "deny"] = "allow"
+    down_policy: Literal["extend-cache", "async-cache", "deny"] = "extend-cache"
+    token_ttl: str = "2s"
+    enable_token_persistence: bool = False
+    tokens: TokenSettings = TokenSettings()
+
+    def __post_init__(self) -> None:
+        parse_duration_ns(self.token_ttl)
+
+    @property
+    def token_ttl_ms(self) -> int:
+        return parse_duration_ns(self.token_ttl) // MILLISECOND_NS
+
+
+class TlsFiles(msgspec.Struct, frozen=True):
+    """The TLS settings for one kind of connection. None selects the value of a more general block."""
+
+    ca_file: str | None = None
+    cert_file: str | None = None
+    key_file: str | None = None
+    verify_incoming: bool | None = None
+    verify_outgoing: bool | None = None
+    verify_server_hostname: bool | None = None
+
+
+class TlsSettings(msgspec.Struct, frozen=True):
+    """The `tls` block."""
+
+    defaults: TlsFiles = TlsFiles()
+    https: TlsFiles = TlsFiles()
+    internal_rpc: TlsFiles = TlsFiles()
+
+
+class DnsConfig(msgspec.Struct, frozen=True):
+    """The `dns_config` block."""
+
+    node_ttl: str = "0s"
+    service_ttl: dict[str, str] = {}
+    enable_truncate: bool = False
+    only_passing: bool = False
+    a_record_limit: int = 0
+
+
+class OutboundSettings(msgspec.Struct, frozen=True):
+    """The `outbound` block, which restricts the targets of checks like a server's `[outbound]` section."""
+
+    allow: tuple[str, ...] = ()
+    deny: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        self.policy()
+
+    def policy(self) -> OutboundPolicy:
+        allow, deny = (tuple(map(parse_destination, entries)) for entries in (self.allow, self.deny))
+        return OutboundPolicy(allow=allow, deny=deny)
+
+
+class AgentSettings(TlsFiles, frozen=True):
+    """The top level of a file. Before Consul 1.12, it also held the TLS settings."""
+
+    node_name: str = ""
+    node_id: str = ""
+    node_meta: dict[str, str] = {}
+    datacenter: str = "dc1"
+    primary_datacenter: str = ""
+    data_dir: str = "quorate-agent-data"
+    retry_join: tuple[str, ...] = ()
+    start_join: tuple[str, ...] = ()
+    advertise_addr: str = ""
+    bind_addr: str = ""
+    client_addr: str = "127.0.0.1"
+    addresses: Addresses = Addresses()
+    ports: Ports = Ports()
+    acl: AclSettings = AclSettings()
+    tls: TlsSettings = TlsSettings()
+    domain: str = "consul"
+    alt_domain: str = ""
+    recursors: tuple[str, ...] = ()
+    dns_config: DnsConfig = DnsConfig()
+    outbound: OutboundSettings = OutboundSettings()
+    enable_local_script_checks: bool = False
+    leave_on_terminate: bool = True
+    skip_leave_on_interrupt: bool = False
+    log_level: str = "info"
+    log_json: bool = False
+    services: tuple[ServiceSettings, ...] = ()
+    checks: tuple[CheckSettings, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.node_name and not NODE_NAME.fullmatch(self.node_name):
+            raise ValueError("node_name must have at most 128 letters, digits and . - _")
+        if self.node_id and not UUID.fullmatch(self.node_id):
+            raise ValueError("node_id must be a UUID")
+        if error := find_meta_error(self.node_meta):
+            raise ValueError(f"node_meta: {error}")
+        if self.log_level.lower() not in LOG_LEVELS:
+            raise ValueError(f"log_level must be one of {', '.join(LOG_LEVELS)}")
+        for name in ("advertise_addr", "bind_addr"):
+            if not AUTOMATIC_ADDRESS.fullmatch(getattr(self, name)):
+                _check_address(name, getattr(self, name))
+        _check_address("client_addr", self.client_addr)
+        for name, address in msgspec.structs.asdict(self.addresses).items():
+            _check_address(f"addresses.{name}", address or self.client_addr)
+        self.dns_settings()
+        self.recursor_addresses()
+
+    def listeners(self) -> dict[str, tuple[str, int]]:
+        """Return the host and port of each enabled listener: `http`, `https` and `dns`."""
+        return {
+            name: ((getattr(self.addresses, name) or self.client_addr).strip("[]"), port)
+            for name, port in msgspec.structs.asdict(self.ports).items()
+            if port > 0
+        }
+
+    def tls_files(self, specific: TlsFiles) -> TlsFiles:
+        """Complete `tls.https` or `tls.internal_rpc` with the defaults."""
+        blocks, names = (self, self.tls.defaults, specific), TlsFiles.__struct_fields__
+        return TlsFiles(**{name: value for each in blocks for name in names if (value := getattr(each, name)) is not None})
+
+    def dns_settings(self) -> DnsSettings:
+        dns = self.dns_config
+        return DnsSettings(
+            domain=self.domain,
+            alt_domain=self.alt_domain,
+            node_ttl_s=parse_duration_ns(dns.node_ttl) // SECOND_NS,
+            service_ttl_s={name: parse_duration_ns(ttl) // SECOND_NS for name, ttl in dns.service_ttl.items()},
+            enable_truncate=dns.enable_truncate,
+            only_passing=dns.only_passing,
+            a_record_limit=dns.a_record_limit,
+        )
+
+    def recursor_addresses(self) -> list[tuple[str, int]]:
+        return [parse_recursor(text) for text in self.recursors]
+
+
+def _check_address(setting: str, text: str) -> None:
+    try:
+        ipaddress.ip_address(text.strip("[]"))
+    except ValueError:
+        raise ValueError(f"{setting} must be one IP address, without a template, but is {text!r}") from None
