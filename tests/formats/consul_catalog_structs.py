@@ -32,6 +32,7 @@ _SERVICE = catalog_rows.Service(
     create_index=14,
     modify_index=15,
 )
+_ALIAS_ACCESS = catalog_rows.AliasAccess(token_id="s1", services=("s2",), reads_node=False)
 _DEFINITION = catalog_rows.CheckDefinition(
     ttl_ns=1,
     http="s2",
@@ -49,6 +50,16 @@ _DEFINITION = catalog_rows.CheckDefinition(
     failures_before_warning=13,
     failures_before_critical=14,
     output_max_bytes=15,
+    udp="s16",
+    grpc="s17",
+    h2ping="s18",
+    tcp_use_tls=True,
+    grpc_use_tls=False,
+    h2ping_use_tls=True,
+    args=("s19",),
+    alias_node="s20",
+    alias_service="s21",
+    alias_access=_ALIAS_ACCESS,
 )
 _CHECK = catalog_rows.Check(
     node="s1",
@@ -71,6 +82,7 @@ _CHECK = catalog_rows.Check(
 CATALOG_SAMPLES: tuple[msgspec.Struct, ...] = (
     _NODE,
     _SERVICE,
+    _ALIAS_ACCESS,
     _DEFINITION,
     _CHECK,
     catalog.Register(node=_NODE, service=_SERVICE, checks=(_CHECK,), skip_node_update=True),

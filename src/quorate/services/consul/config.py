@@ -35,7 +35,7 @@ class ConsulConfig(ServiceConfig):
     node_timeout_ms: int = int_setting(5_000, 2_000, 600_000)
     """Milliseconds of silence after which a node's `serfHealth` check becomes critical."""
     check_allow_list: tuple[str, ...] = ()
-    """The hosts that HTTP and TCP checks may connect to: addresses, CIDR networks, names and `*.domain` patterns. An
+    """The hosts that health checks may connect to: addresses, CIDR networks, names and `*.domain` patterns. An
     empty list allows every host that `[outbound]` allows.
     """
     dns_enable_truncate: bool = False

@@ -73,6 +73,14 @@ class AccessControl(Component):
             self._cached_rules += 2 * sum(1 + len(rule.name) // 100 for rule in rules) + 30
         return authorizer
 
+    def resolve_accessor(self, token_id: str) -> Authorizer:
+        """Like `resolve`, for an accessor ID. An empty ID means the anonymous token."""
+        if not self.mode:
+            return ALLOW_ALL
+        if (token := acl_rows.get_token(self.backend.store, token_id or acl_rows.ANONYMOUS_ID)) is None:
+            raise ConsulError(403, NOT_FOUND)
+        return self.resolve(token.secret)
+
     def keys_of(self, secret: str) -> Sequence[bytes]:
         """Return the rows on which a secret's permissions depend. Raise `ConsulError` as `resolve` does."""
         if not self.mode:

@@ -2,8 +2,8 @@
 
 Everything is derived from the catalog's rows, so checks resume after a restart, and no second copy needs repair.
 
-- The node on which a check was registered sends its HTTP or TCP probes. For the shared agent, the leader does.
-  A cluster that was restored from a backup sends none until `quorate task resume-outbound`.
+- The node on which a check was registered sends its probes or follows its alias. For the shared agent, the leader does.
+  A cluster that was restored from a backup sends no probes until `quorate task resume-outbound`.
 - TTLs and `DeregisterCriticalServiceAfter` are timers on the leader, so a heartbeat works through any node, even if
   the check's own node is down. Their commands name the version of the check that timed out, and do nothing if a
   heartbeat precedes them in the log.
@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -29,7 +29,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.common.runtime.token_bucket import TokenBucket
 from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.consensus.api.replica import Leadership
-from quorate.net.http1.client import ClientResponse
+from quorate.services.consul.agent.aliases import TARGET_PREFIXES, Aliases, ReadRemote
 from quorate.services.consul.agent.prober import Prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
 from quorate.services.consul.agent.timers import Timer, Timers
@@ -58,14 +58,14 @@ _SERF_KEY_SUFFIX: Final = rows.make_key(b"\0", rows.SERF_CHECK_ID)
 class CheckRunner(Component):
     """Keeps this node's timers and probes in step with the managed checks in the catalog."""
 
-    watched_prefixes = (rows.CHECK_PREFIX, PROBES_PAUSED)
+    watched_prefixes = (rows.CHECK_PREFIX, PROBES_PAUSED, *TARGET_PREFIXES)
 
     def __init__(
         self,
         backend: Backend,
         timers: Timers,
         *,
-        read_remote: Callable[[Check, str], Awaitable[ClientResponse]] | None = None,
+        read_remote: ReadRemote | None = None,
         runs_scripts: bool = False,
     ) -> None:
         """Create the runner. Only a client agent passes the keyword arguments.
@@ -77,10 +77,11 @@ class CheckRunner(Component):
             runs_scripts: Whether to run script checks. Otherwise they are critical.
         """
         super().__init__(backend)
-        self._read_remote = read_remote
-        self._runs_scripts = runs_scripts
+        self._aliases = Aliases(backend, read_remote)
         self._timers = timers
-        self._prober = Prober(self._on_probed, self._policy, backend.config.scheduler, backend.group.random)
+        self._prober = Prober(
+            self._on_probed, self._policy, backend.config.scheduler, backend.group.random, runs_scripts=runs_scripts
+        )
         self._own_prefix = rows.make_key(rows.CHECK_PREFIX, backend.node_name)
         self._output_limits: dict[bytes, TokenBucket] = {}
         self.memory_bytes = 0
@@ -132,11 +133,13 @@ class CheckRunner(Component):
     async def stop(self) -> None:
         self._is_open = self._is_probing = False
         self._prober.clear()
+        self._aliases.clear()
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         if self._is_probing != self._should_probe():
             self._is_probing = not self._is_probing
             self._prober.clear()
+            self._aliases.clear()
             self.on_rows_changed(rows.keys_under(self.backend.store.table, self._own_prefix))
 
     def _policy(self) -> OutboundPolicy:
@@ -153,14 +156,17 @@ class CheckRunner(Component):
 
     def on_restored(self) -> None:
         self._prober.clear()
+        self._aliases.clear()
         self._output_limits.clear()
         self._bytes_by_check.clear()
         self.memory_bytes = 0
         self.on_rows_changed(rows.keys_under(self.backend.store.table, rows.CHECK_PREFIX))
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
-        if PROBES_PAUSED in keys:
-            keys = rows.keys_under(self.backend.store.table, rows.CHECK_PREFIX)
+        self._aliases.on_rows_changed(keys)
+        changed_checks = [key for key in keys if key.startswith(rows.CHECK_PREFIX)]
+        all_checks = rows.keys_under(self.backend.store.table, rows.CHECK_PREFIX) if PROBES_PAUSED in keys else []
+        keys = changed_checks + all_checks
         self._stale_keys.update(dict.fromkeys(keys))
         for key in keys:
             if key.endswith(_SERF_KEY_SUFFIX):  # The deregistration timers of all checks on that node depend on it.
@@ -203,11 +209,13 @@ class CheckRunner(Component):
         # Without probes a critical check cannot recover, so its service must not be removed.
         is_paused = self.backend.store.get(PROBES_PAUSED) is not None
         self._timers.set(_DEREGISTER + key, None if check is None or is_paused else self._deregistration_timer(check))
-        if check is not None and self._is_probing and not is_paused and key.startswith(self._own_prefix):
-            is_probe = check.definition.http or check.definition.tcp
+        if check is not None and self._is_probing and key.startswith(self._own_prefix):
+            is_probe = not is_paused and (check.definition.target or check.definition.args)
             self._prober.set(key, check.definition if is_probe else None, check.service_name)
+            self._aliases.set(key, check if check.definition.type == "alias" else None)
         else:
             self._prober.set(key, None)
+            self._aliases.set(key, None)
 
     def _deregistration_timer(self, check: Check) -> Timer | None:
         if check.status != CRITICAL or not check.service_id or check.definition.deregister_after_ns <= 0:
@@ -235,7 +243,8 @@ class CheckRunner(Component):
 
     def _limit_output(self, check: Check, output: str) -> str:
         """Truncate a new output. At the storage quota, the status must still change, but the output must not grow."""
-        output = _truncate(check, output)
+        if not check.definition.args:  # `run_script` has kept the end of the output instead.
+            output = _truncate(check, output)
         if self.backend.config.quota.is_reached():
             return output.encode(errors="replace")[: len(check.output.encode())].decode(errors="ignore")
         return output
@@ -254,10 +263,13 @@ def _memory_bytes(check: Check) -> int:
     """Estimate the memory of a managed check's timers and probes, which hold decoded copies of parts of its row."""
     definition = check.definition
     size_bytes = TIMERS_BYTES + 2 * sum(map(sys.getsizeof, (check.node, check.id))) + sys.getsizeof(check.output)
-    if definition.http or definition.tcp:
-        texts = [definition.http, definition.tcp, definition.method, definition.body, definition.tls_server_name]
+    if definition.target or definition.args:
+        texts = [value for value in msgspec.structs.astuple(definition) if value and isinstance(value, str)]
         headers = [text for name, values in (definition.header or {}).items() for text in (name, *values)]
         size_bytes += PROBE_BYTES + 2 * sum(map(sys.getsizeof, texts + headers))
+    elif definition.type == "alias":
+        # Its task keeps the row, and its output must be able to grow at the quota.
+        size_bytes += PROBE_BYTES + 2 * len(msgspec.msgpack.encode(check)) + MAX_OUTPUT_BYTES
     return size_bytes
 
 

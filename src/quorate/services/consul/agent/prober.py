@@ -1,4 +1,4 @@
-"""Repeats the HTTP and TCP checks for which this node is responsible, and reports their outcomes.
+"""Repeats the network and script checks for which this node is responsible, and reports their outcomes.
 
 Each check has one task. Its first probe starts at a random point of the interval, so that checks which were registered
 together, or resumed after a restart, spread their load. An outcome is compared with the replicated row rather than with
@@ -16,8 +16,9 @@ from weakref import WeakValueDictionary
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.security.outbound_policy import OutboundPolicy
-from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.agent.probes import HttpProbe, Outcome, Probe, TcpProbe, UdpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
+from quorate.services.consul.agent.scripts import run_script
 from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition
 
 MIN_INTERVAL_MS: Final = 1_000
@@ -42,9 +43,12 @@ class Prober:
         policy: Callable[[], OutboundPolicy],
         scheduler: Scheduler,
         random: RandomSource,
+        *,
+        runs_scripts: bool,
     ) -> None:
         self.probe_count = 0
         self._report = report
+        self._runs_scripts = runs_scripts
         self._resolver = Resolver(policy)
         self._scheduler = scheduler
         self._random = random
@@ -82,7 +86,12 @@ class Prober:
             async with service_slots, self._slots:
                 if not self._scheduler.has_time(PROBE_WORK):  # After a stall, many probes are due together.
                     await self._scheduler.turn(Priority.BULK, self, PROBE_WORK)
-                outcome = await run_probe(probe, timeout_s, self._resolver, pace)
+                if not definition.args:
+                    outcome = await run_probe(probe, timeout_s, self._resolver, pace)
+                elif self._runs_scripts:
+                    outcome = await run_script(definition)
+                else:  # The API refuses scripts, but a restored snapshot can hold any row.
+                    outcome = Outcome(CRITICAL, "Scripts are disabled on this agent")
             self.probe_count += 1
             if outcome is not None:
                 successes, failures = (0, failures + 1) if outcome.status == CRITICAL else (successes + 1, 0)
@@ -106,9 +115,16 @@ def _damped_status(definition: CheckDefinition, status: str, successes: int, fai
     return WARNING if 0 < definition.failures_before_warning <= failures else None
 
 
-def _probe_of(definition: CheckDefinition) -> HttpProbe | TcpProbe:
+def _probe_of(definition: CheckDefinition) -> Probe:
+    if definition.type == "udp":
+        return UdpProbe(definition.udp)
     if not definition.http:
-        return TcpProbe(definition.tcp)
+        use_tls = {"grpc": definition.grpc_use_tls, "h2ping": definition.h2ping_use_tls}.get(
+            definition.type, definition.tcp_use_tls
+        )
+        return TcpProbe(
+            definition.target, definition.type, use_tls, definition.tls_skip_verify, definition.tls_server_name
+        )
     return HttpProbe(
         definition.http,
         definition.method or "GET",

@@ -1,4 +1,4 @@
-"""Performs one HTTP or TCP health check and turns its outcome into a status and an output text.
+"""Performs one health check over the network, and turns its outcome into a status and an output text.
 
 Every probe opens a new connection, as in Consul, because a server that accepts no more connections is not healthy.
 
@@ -13,6 +13,7 @@ import base64
 import errno
 import os
 import re
+import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -25,8 +26,10 @@ from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 import h11
 
 from quorate.common.security.outbound_policy import DestinationRefused
+from quorate.net.grpc.status import GrpcError
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
 from quorate.net.tls.contexts import default_context
+from quorate.services.consul.agent.http2_probes import Http2Exchange
 from quorate.services.consul.agent.resolver import Resolver
 
 MAX_OUTPUT_BYTES: Final = 4096
@@ -51,7 +54,7 @@ _ORIGIN_HEADERS: Final = frozenset({"authorization", "cookie", "host"})
 """The header fields that a redirect to another server must not receive."""
 _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 """The syntax of methods and header names. Other text could make a request valid in another protocol."""
-_LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 """Errors that say nothing about the target."""
 
 Pace: TypeAlias = Callable[[int], Awaitable[None]]
@@ -80,9 +83,37 @@ class HttpProbe(NamedTuple):
 
 
 class TcpProbe(NamedTuple):
-    """The target of a TCP check."""
+    """The target of a TCP, gRPC or H2PING check."""
 
     address: str
+    """`host:port`, which `/service` may follow for gRPC."""
+    type: str = "tcp"
+    use_tls: bool = False
+    skip_verify: bool = False
+    server_name: str = ""
+
+
+class UdpProbe(NamedTuple):
+    """The target of a UDP check."""
+
+    address: str
+
+
+Probe: TypeAlias = HttpProbe | TcpProbe | UdpProbe
+
+
+class _WorkMeter:
+    """Makes an exchange wait for the scheduler before each step, once it has become unusually large."""
+
+    def __init__(self, pace: Pace) -> None:
+        self._pace = pace
+        self._work = 0
+
+    async def charge(self, work: int) -> None:
+        # The total counts, because a single byte can make a parser process the whole request or response head.
+        self._work += work
+        if self._work > MAX_UNPACED_WORK:
+            await self._pace(PACED_STEP_WORK)
 
 
 class _ProbeConnection(HttpConnection):
@@ -93,9 +124,8 @@ class _ProbeConnection(HttpConnection):
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pace: Pace) -> None:
         super().__init__(reader, writer, MAX_OUTPUT_BYTES, truncate=True)
-        self._pace = pace
+        self._charge = _WorkMeter(pace).charge
         self._received_bytes = 0
-        self._work = 0
 
     async def exchange_paced(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> ClientResponse:
         head_chars = sum(map(len, (method, path, *headers, *headers.values())))
@@ -110,40 +140,91 @@ class _ProbeConnection(HttpConnection):
         await self._charge(LINE_WORK * data.count(b"\n"))
         return data
 
-    async def _charge(self, work: int) -> None:
-        # The total counts, because a single byte can make h11 process the whole request or response head.
-        self._work += work
-        if self._work > MAX_UNPACED_WORK:
-            await self._pace(PACED_STEP_WORK)
 
-
-async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Resolver, pace: Pace) -> Outcome | None:
+async def run_probe(probe: Probe, timeout_s: float, resolver: Resolver, pace: Pace) -> Outcome | None:
     """Return the outcome of one probe, or None if this node lacks the resources to perform it."""
     try:
+        if isinstance(probe, UdpProbe):
+            return await _probe_udp(probe, timeout_s, resolver)
         connect = partial(_connect, resolver, asyncio.get_running_loop().time() + timeout_s)
         async with asyncio.timeout(timeout_s):
             if isinstance(probe, HttpProbe):
                 return await _probe_http(probe, connect, pace)
-            return await _probe_tcp(probe, connect)
+            return await _probe_tcp(probe, connect, pace)
+    except GrpcError as error:
+        code = error.code.name.title().replace("_", "")
+        return Outcome("critical", f"rpc error: code = {code} desc = {error.message}"[:MAX_OUTPUT_BYTES])
     except TimeoutError:
         problem = f"timeout after {timeout_s:g}s"
     except OSError as error:
-        if error.errno in _LOCAL_ERRORS:
+        if error.errno in LOCAL_ERRORS:
             return None
         problem = os.strerror(error.errno).lower() if isinstance(error, ConnectionError) and error.errno else str(error)
     except (DestinationRefused, ValueError, h11.ProtocolError) as error:
         problem = str(error)
-    action = f"{probe.method} {_redact(probe.url)}" if isinstance(probe, HttpProbe) else f"dial tcp {probe.address}"
+    if isinstance(probe, HttpProbe):
+        action = f"{probe.method} {_redact(probe.url)}"
+    else:
+        action = f"dial {'udp' if isinstance(probe, UdpProbe) else 'tcp'} {probe.address}"
     return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
 
 
-async def _probe_tcp(probe: TcpProbe, connect: _Connect) -> Outcome:
-    target = urlsplit(f"//{probe.address}")
+async def _probe_tcp(probe: TcpProbe, connect: _Connect, pace: Pace) -> Outcome:
+    host, port = _split_address(probe.address)
+    tls = _tls_context(probe.skip_verify, is_http2=probe.type != "tcp") if probe.use_tls else None
+    reader, writer = await connect(host, port, tls, probe.server_name)
+    try:
+        if probe.type == "tcp":
+            return Outcome("passing", f"{'TCP+TLS' if tls else 'TCP'} connect {probe.address}: Success")
+        exchange = Http2Exchange(reader, writer, _WorkMeter(pace).charge)
+        if probe.type == "h2ping":
+            await exchange.ping()
+            return Outcome("passing", "HTTP2 ping was successful")
+        authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        authority = quote(probe.server_name if tls and probe.server_name else authority, safe=":[]")
+        service = probe.address.partition("/")[2]
+        if not service.isprintable():  # Line breaks could make the request valid in another protocol.
+            raise ValueError("invalid service name")
+        if (status := await exchange.check_health("https" if tls else "http", authority, service)) != "SERVING":
+            return Outcome("critical", f"gRPC {probe.address} serving status: {status}")
+        return Outcome("passing", f"gRPC check {probe.address}: success")
+    finally:
+        writer.transport.abort()
+
+
+async def _probe_udp(probe: UdpProbe, timeout_s: float, resolver: Resolver) -> Outcome:
+    """Send an empty datagram. As in Consul, silence passes, so only an ICMP error from every address fails."""
+    host, port = _split_address(probe.address)
+    _check_host_name(host)
+    async with asyncio.timeout(timeout_s) as timeout:
+        addresses = await resolver.resolve(host, port)
+    for address in addresses:
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        try:
+            # A datagram transport would drop an empty datagram.
+            with socket.socket(family, socket.SOCK_DGRAM) as connection, suppress(TimeoutError):
+                connection.setblocking(False)
+                connection.connect((address, port))
+                connection.send(b"")
+                async with asyncio.timeout_at(timeout.when()):
+                    await asyncio.get_running_loop().sock_recv(connection, 1)
+            break
+        except OSError:
+            if address == addresses[-1]:
+                raise
+    return Outcome("passing", f"UDP connect {probe.address}: Success")
+
+
+def _split_address(address: str) -> tuple[str, int]:
+    target = urlsplit(f"//{address}")
     if target.port is None:
         raise ValueError("missing port in address")
-    _, writer = await connect(target.hostname or "localhost", target.port, None, "")
-    writer.transport.abort()
-    return Outcome("passing", f"TCP connect {probe.address}: Success")
+    return target.hostname or "localhost", target.port
+
+
+def _check_host_name(name: str) -> None:
+    if len(name.removesuffix(".")) > MAX_NAME_CHARS or max(map(len, name.split("."))) > MAX_LABEL_CHARS:
+        raise ValueError(f"a host name has at most {MAX_NAME_CHARS} characters, and {MAX_LABEL_CHARS} per label")
 
 
 async def _probe_http(probe: HttpProbe, connect: _Connect, pace: Pace) -> Outcome:
@@ -176,7 +257,7 @@ async def _exchange(
 ) -> ClientResponse:
     if url.scheme not in ("http", "https") or not url.hostname:
         raise ValueError("expected a URL that starts with http:// or https:// and names a host")
-    tls = _tls_context(probe.skip_verify) if url.scheme == "https" else None
+    tls = _tls_context(probe.skip_verify, is_http2=False) if url.scheme == "https" else None
     fields = {"host": url.netloc.rpartition("@")[2]}
     if url.username is not None:
         credentials = unquote(f"{url.username}:{url.password or ''}").encode()
@@ -195,9 +276,8 @@ async def _connect(
 ) -> _Streams:
     """Connect to the first address of `host` that is allowed and accepts the connection."""
     server_hostname = (server_name or host) if tls else None
-    for name in (host.removesuffix("."), (server_hostname or "").removesuffix(".")):
-        if len(name) > MAX_NAME_CHARS or max(map(len, name.split("."))) > MAX_LABEL_CHARS:
-            raise ValueError(f"a host name has at most {MAX_NAME_CHARS} characters, and {MAX_LABEL_CHARS} per label")
+    _check_host_name(host)
+    _check_host_name(server_hostname or "")
     connect = partial(asyncio.open_connection, port=port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname)
     *others, last = await resolver.resolve(host, port)
     for address in others:
@@ -208,13 +288,14 @@ async def _connect(
 
 
 @cache
-def _tls_context(skip_verify: bool) -> ssl.SSLContext:
+def _tls_context(skip_verify: bool, *, is_http2: bool) -> ssl.SSLContext:
     """Return a shared context, because loading the system's certificates takes many milliseconds."""
-    if not skip_verify:
-        return default_context()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if skip_verify else default_context()
+    if skip_verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    if is_http2:
+        context.set_alpn_protocols(["h2"])
     return context
 
 

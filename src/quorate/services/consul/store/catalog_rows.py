@@ -68,6 +68,21 @@ class Service(msgspec.Struct, frozen=True, array_like=True):
     modify_index: int = 0
 
 
+class AliasAccess(msgspec.Struct, frozen=True, array_like=True):
+    """Limits an alias check to the health that the token which registered it may read.
+
+    A client agent stores no tokens, and must follow its own instances without the servers. For an alias without an
+    `alias_node`, the permissions are therefore recorded at registration.
+    """
+
+    token_id: str = ""
+    """With an `alias_node`, the accessor ID of the token. It is empty for the anonymous token."""
+    services: tuple[str, ...] | None = None
+    """Without one, the service names that the target may have, or None for any."""
+    reads_node: bool = True
+    """Without one, whether the checks of the node count."""
+
+
 class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
     """Describes how an agent runs a check. If it has several targets, `type` selects one."""
 
@@ -100,6 +115,7 @@ class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
     """The program and the arguments of a script check."""
     alias_node: str = ""
     alias_service: str = ""
+    alias_access: AliasAccess = AliasAccess()
 
     @property
     def type(self) -> str:
@@ -163,6 +179,8 @@ MANAGED_SERVICES_BY_ID: Final = b"cS"
 CHECKS_BY_SERVICE: Final = b"cV"
 MANAGED_CHECKS_BY_ID: Final = b"cC"
 
+HEALTH_INDEX_PREFIX: Final = b"ciH"
+NODE_CHECKS_INDEX_PREFIX: Final = b"ciC"
 NODES_INDEX_KEY: Final = b"cin"
 SERVICES_INDEX_KEY: Final = b"cis"
 CHECKS_INDEX_KEY: Final = b"cic"
@@ -232,7 +250,7 @@ def service_index_key(name: str) -> bytes:
 
 def health_index_key(name: str) -> bytes:
     """Return the index row for the instances of a service, their nodes and their checks."""
-    return make_key(b"ciH", name)
+    return make_key(HEALTH_INDEX_PREFIX, name)
 
 
 def node_index_key(node: str) -> bytes:
@@ -242,7 +260,7 @@ def node_index_key(node: str) -> bytes:
 
 def node_checks_index_key(node: str) -> bytes:
     """Return the index row for all checks on a node."""
-    return make_key(b"ciC", node)
+    return make_key(NODE_CHECKS_INDEX_PREFIX, node)
 
 
 # --- reads ---------------------------------------------------------------------------------------

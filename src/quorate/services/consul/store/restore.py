@@ -11,7 +11,7 @@ is therefore reused, and every blocking query returns.
 ro          the ID of the restore that is being staged
 rp NUMBER   a part of a record, followed by a byte that tells whether it is the record's last
 x           the cluster's secret key for signing snapshots
-p           the number of HTTP and TCP checks in the cluster's backup, while their probes are paused
+p           the number of network checks in the cluster's backup, while their probes are paused
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class ResumeProbes(Command, frozen=True, tag=86):
 def pause_probes(state: State) -> None:
     """Stop the probes of a cluster that is restored from a backup, because a rehearsal must not reach real hosts."""
     checks = (catalog_rows.decode_check(data) for _, _, data in state.scan(catalog_rows.CHECK_PREFIX))
-    if count := sum(bool(check.definition.http or check.definition.tcp) for check in checks if check.is_managed):
+    if count := sum(bool(check.definition.target) for check in checks if check.is_managed):
         state.table.put(PROBES_PAUSED, state.index, b"%d" % count)
 
 

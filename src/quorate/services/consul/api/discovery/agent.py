@@ -44,6 +44,7 @@ from quorate.services.consul.api.discovery.permissions import (
     authorize_check,
     authorize_registration,
     may_write,
+    with_alias_access,
 )
 from quorate.services.consul.api.large_body import LargeBody
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
@@ -113,19 +114,25 @@ async def register_service(request: Request) -> Response:
     request.audit_details = {"service": service.name, "service_id": service.id}
     replace_checks = request.query.get("replace-existing-checks") in ("", "true")
     await request.backend.sync()
-    await _prepare_registration(request, service, checks)
+    checks = await _prepare_registration(request, service, checks)
     await request.submit(catalog.AddService(service, checks, replace_checks))
     return EMPTY
 
 
-async def _prepare_registration(request: Request, service: Service | None, checks: Sequence[Check]) -> None:
-    """Refuse a registration that is not allowed, and restart the timers of the checks that it repeats."""
+async def _prepare_registration(
+    request: Request, service: Service | None, checks: Sequence[Check]
+) -> tuple[Check, ...]:
+    """Refuse a forbidden registration, restart the timers of the checks that it repeats, and return those to store."""
     await authorize_registration(request, service, checks)
+    prepared = []
     for check in checks:
         refuse_script(check.definition)
+        prepared.append(with_alias_access(request, check, service) if check.type == "alias" else check)
+        await request.backend.pace(request.client)
     _require_allowed_targets(request, checks)
     await request.backend.component(CheckRunner).restart_timers(checks)
     await authorize_registration(request, service, checks)  # The rows that it replaces may have changed meanwhile.
+    return tuple(prepared)
 
 
 def _require_allowed_targets(request: Request, checks: Sequence[Check]) -> None:
@@ -151,7 +158,7 @@ async def register_check(request: Request) -> Response:
         if (service := _find_service(request, check.service_id)) is None:
             raise ConsulError(500, f'ServiceID "{check.service_id}" does not exist')
         check = msgspec.structs.replace(check, node=service.node)
-    await _prepare_registration(request, None, [check])
+    (check,) = await _prepare_registration(request, None, [check])
     await request.submit(catalog.AddCheck(check))
     return EMPTY
 

@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
+from quorate.common.security.principal import AuthMethod
 from quorate.services.consul.api.request import Request
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import Check, Service
+from quorate.services.consul.store.catalog_rows import AliasAccess, Check, Service
 
 NODE_MAINTENANCE_ID: Final = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX: Final = "_service_maintenance:"
@@ -30,6 +33,24 @@ def authorize_check(request: Request, check: Check) -> None:
         request.authorizer.require("service", check.service_name, "write")
     else:
         request.authorizer.require("node", check.node, "write")
+
+
+def with_alias_access(request: Request, check: Check, service: Service | None) -> Check:
+    """Limit a new alias check to the health that the caller may read. `service` is registered together with it."""
+    definition, authorizer = check.definition, request.authorizer
+    if definition.alias_node:
+        caller = request.principal
+        access = AliasAccess(caller.name if caller.auth_method is AuthMethod.TOKEN else "")
+    else:
+        target = rows.get_service(request.backend.store.table, check.node, definition.alias_service)
+        # A target that is registered later often has its ID as its name.
+        names = {definition.alias_service, *(each.name for each in (target, service) if each is not None)}
+        readable = tuple(name for name in sorted(names) if authorizer.allows("service", name, "read"))
+        access = AliasAccess(
+            services=None if authorizer.allows_prefix("service", "", "read") else readable,
+            reads_node=authorizer.allows("node", check.node, "read"),
+        )
+    return replace(check, definition=replace(definition, alias_access=access))
 
 
 async def authorize_registration(request: Request, service: Service | None, checks: Iterable[Check]) -> None:
