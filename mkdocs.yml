@@ -182,6 +182,7 @@ nav:
       - reference/etcd.md
       - reference/zookeeper.md
       - reference/consul.md
+      - reference/consul-checks.md
       - reference/benchmarks.md
       - reference/glossary.md
   - Internals:
