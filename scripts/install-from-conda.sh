@@ -8,6 +8,8 @@
 #   consul 1.7               the reference server and the CLI, for tests/compat/consul
 #   traefik 3.7              for tests/compat/consul/test_consumers.py
 #   prometheus 2.34          for the same tests; Debian's build lacks Consul service discovery
+#   nomad 1.11               for tests/compat/consul
+#   opentofu 1.10            for tests/compat/consul/test_error_texts.py
 #   seaweedfs 4.18           an S3-compatible server, for tests/e2e/operations/test_scheduled_backups.py
 #
 # `make peers` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
@@ -37,5 +39,7 @@ install_package vault 2.0 vault || status=$?
 install_package consul 1.7 consul || status=$?
 install_package traefik 3.7 traefik || status=$?
 install_package prometheus 2.34 prometheus || status=$?
+install_package nomad 1.11 nomad || status=$?
+install_package opentofu 1.10 tofu || status=$?
 install_package seaweedfs 4.18 weed || status=$?
 exit $status

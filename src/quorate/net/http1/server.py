@@ -284,6 +284,8 @@ class HttpConnection(asyncio.Protocol):
         """Whether reading from the socket is paused."""
         self._has_eof = False
         """Whether the client has finished sending."""
+        self._is_discarding = False
+        """Whether the request's body was refused, and the rest of it is read only to be dropped."""
         self._held_bytes = 0
         """Memory that the handler holds for the current response."""
         self._drained = asyncio.Event()
@@ -347,6 +349,10 @@ class HttpConnection(asyncio.Protocol):
     def process_input(self, data: bytes) -> None:
         """Process input that the scheduler has admitted. Empty `data` continues with pipelined requests."""
         if self._transport is None or self._transport.is_closing():
+            return
+        if self._is_discarding:
+            if self._has_eof:
+                self._close()
             return
         if self._is_busy:
             self._pipelined_data += data
@@ -511,8 +517,11 @@ class HttpConnection(asyncio.Protocol):
         return self._options.max_body_bytes_by_path.get(path, self._options.max_body_bytes)
 
     def _reject_large_body(self) -> None:
-        message = f"the body is larger than {self._max_body_bytes()} bytes\n"
-        self._send(text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE))
+        # OpenTofu and Vault look for "is too large" in the errors of the Consul API.
+        message = f"the request is too large: the body is larger than {self._max_body_bytes()} bytes\n"
+        response = text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+        self._is_discarding = True
+        self._send(Response(response.status, response.content_type, response.body, (CONNECTION_CLOSE,)))
 
     def _respond(self, request: Request) -> None:
         """Call the handler, and send its response now or arrange to send it when it is ready."""
@@ -661,7 +670,7 @@ class HttpConnection(asyncio.Protocol):
         headers = [("content-type", content_type), *extra_headers]
         if length is not None:
             headers.append(("content-length", str(length)))
-        if not self._options.keep_alive_s:
+        if not self._options.keep_alive_s and CONNECTION_CLOSE not in headers:
             headers.append(CONNECTION_CLOSE)
         return self._h11.send(h11.Response(status_code=status.value, headers=headers, reason=status.phrase)) or b""
 
@@ -690,6 +699,13 @@ class HttpConnection(asyncio.Protocol):
             self._h11.start_next_cycle()
             self._is_h11_empty = not self._h11.trailing_data[0]
             self._request = None
+        elif self._is_discarding and not self._server.is_stopping:
+            # Closing with unread input would reset the connection, and a client that is still sending would lose the
+            # response (RFC 9112, section 9.6).
+            if self._transport.can_write_eof():
+                self._transport.write_eof()
+            self._set_deadline(self._options.request_timeout_s, self._close)
+            return
         else:
             self._close()
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, TypeAlias
 
-from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
+from quorate.services.consul.errors import PermissionDeniedError
 
 Resource: TypeAlias = Literal["key", "session", "node", "service", "agent", "event", "operator", "acl"]
 Access: TypeAlias = Literal["read", "list", "write"]
@@ -25,14 +25,32 @@ class Authorizer:
         return True
 
     def require(self, resource: Resource, name: str, access: Access) -> None:
-        """Raise `ConsulError` with status 403 unless `allows` is true."""
+        """Raise `PermissionDeniedError` unless `allows` is true."""
         if not self.allows(resource, name, access):
-            raise ConsulError(403, PERMISSION_DENIED)
+            raise PermissionDeniedError(resource, name, access)
 
     def require_prefix(self, resource: Resource, prefix: str, access: Access) -> None:
-        """Raise `ConsulError` with status 403 unless `allows_prefix` is true."""
+        """Raise `PermissionDeniedError` unless `allows_prefix` is true."""
         if not self.allows_prefix(resource, prefix, access):
-            raise ConsulError(403, PERMISSION_DENIED)
+            raise PermissionDeniedError(resource, prefix, access)
+
+
+class ResultFilter:
+    """Decides which items of one result the caller may read, and records whether any was left out.
+
+    The caller learns that from a header. Ask this filter before testing an item against `filter` or `node-meta`, or the
+    header would reveal the contents of hidden items.
+    """
+
+    def __init__(self, authorizer: Authorizer) -> None:
+        self.is_filtered = False
+        self._authorizer = authorizer
+
+    def can_read(self, resource: Resource, name: str) -> bool:
+        if self._authorizer.allows(resource, name, "read"):
+            return True
+        self.is_filtered = True
+        return False
 
 
 ALLOW_ALL: Final = Authorizer()

@@ -188,7 +188,7 @@ class Backend:
             flow: Identifies the client, for fair admission.
             cost: The work of an expensive command. It gets a flow of its own, so that it does not delay small ones.
         """
-        adds_data = command.sets_keys() if isinstance(command, Transaction) else command.adds_data
+        adds_data = command.sets_rows() if isinstance(command, Transaction) else command.adds_data
         try:
             if adds_data:
                 self.check_quota()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 NO_LEADER: Final = "No cluster leader"
@@ -15,6 +16,16 @@ class ConsulError(Exception):
         super().__init__(message)
         self.status = status
         self.message = message
+
+
+class PermissionDeniedError(ConsulError):
+    """The caller's token lacks a permission. `Request.describe_error` adds which token that is."""
+
+    def __init__(self, resource: str, name: str, access: str) -> None:
+        self.reason = f"lacks permission '{resource}:{access}'"
+        if name:
+            self.reason += f" on {json.dumps(name, ensure_ascii=False)}"
+        super().__init__(403, f"{PERMISSION_DENIED}: token {self.reason}")
 
 
 class ServerError(ConsulError):

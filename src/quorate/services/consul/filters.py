@@ -66,7 +66,7 @@ _PROXY: Final[Schema] = MappingProxyType(
 )
 _SERVICE_FIELDS: Final[Mapping[str, Schema]] = MappingProxyType(
     {
-        **_strings("Kind ID Address"),
+        **_strings("Kind ID Address SocketPath"),
         "Tags": [str],
         "Meta": _STRING_MAP,
         "Port": int,
@@ -82,10 +82,11 @@ _NODE_FIELDS: Final[Mapping[str, Schema]] = MappingProxyType(
 )
 
 NODE: Final[Schema] = MappingProxyType({**_NODE_FIELDS, "Meta": _STRING_MAP})
-SERVICE: Final[Schema] = MappingProxyType({**_SERVICE_FIELDS, "Service": str})
+SERVICE: Final[Schema] = MappingProxyType({**_SERVICE_FIELDS, **_strings("Service PeerName")})
 CHECK: Final[Schema] = MappingProxyType(
     {
-        **_strings("Node CheckID Name Status Notes Output ServiceID ServiceName Type"),
+        **_strings("Node CheckID Name Status Notes Output ServiceID ServiceName Type Interval Timeout"),
+        "ExposedPort": int,
         "ServiceTags": [str],
     }
 )
@@ -101,6 +102,7 @@ SERVICE_HEALTH: Final[Schema] = MappingProxyType({"Node": NODE, "Service": SERVI
 SCHEMAS: Final[Mapping[str, Schema]] = MappingProxyType(
     {
         "/v1/agent/checks": CHECK,
+        "/v1/agent/members": {**_strings("Name Addr"), "Tags": _STRING_MAP, "Port": int, "Status": int},
         "/v1/agent/services": SERVICE,
         "/v1/catalog/node/": SERVICE,
         "/v1/catalog/node-services/": SERVICE,

@@ -61,6 +61,7 @@ class ConsulFrontend:
             connections=config.connections,
             max_body_bytes_by_path={snapshot.PATH: snapshot.MAX_ARCHIVE_BYTES},
             authorize_upload=self.router.authorize_upload,
+            response_headers=access_control.response_headers,
             find_operation=self.router.find_operation,
         )
         self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)

@@ -51,6 +51,14 @@ class AccessControl(Component):
         self._is_proposing = False
         self._next_proposal_ms = 0
 
+    @property
+    def default_policy(self) -> str:
+        return "deny" if self.mode is Mode.DENY else "allow"
+
+    def response_headers(self, request: object) -> tuple[tuple[str, str], ...]:
+        """Return the header that Consul adds to every response."""
+        return (("X-Consul-Default-ACL-Policy", self.default_policy),)
+
     def find_token(self, secret: str) -> Token | None:
         """Return the unexpired token with this secret, or the anonymous token if the secret is empty."""
         token = acl_rows.token_by_secret(self.backend.store, secret or acl_rows.ANONYMOUS_SECRET)
@@ -63,7 +71,7 @@ class AccessControl(Component):
         token = self.find_token(secret)
         if token is None:
             raise ConsulError(403, NOT_FOUND)
-        links = token.policies, token.roles, token.services, token.nodes
+        links = token.links
         authorizer = self._authorizers.get(links)
         if authorizer is None:
             if self._cached_rules > MAX_CACHED_RULES:
@@ -87,7 +95,7 @@ class AccessControl(Component):
     def is_powerless(self, secret: str) -> bool:
         """Return whether a secret is valid but permits nothing, like the anonymous token by default."""
         token = self.find_token(secret) if self.mode is Mode.DENY else None
-        return token is not None and not (token.policies or token.roles or token.services or token.nodes)
+        return token is not None and not any(token.links)
 
     def dns_authorizer(self) -> Authorizer:
         """Return the permissions of DNS queries. An unknown token allows nothing."""

@@ -18,8 +18,9 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
+from quorate.services.consul.acl import templates
 from quorate.services.consul.authorizer import Access, Authorizer, Resource
-from quorate.services.consul.store.acl_rows import Identity, Role, RowReader, Rule, Token, get_policy, get_role
+from quorate.services.consul.store.acl_rows import Role, RowReader, Rule, Token, get_policy, get_role
 from quorate.services.consul.store.catalog_rows import fold_case
 
 _RANKS: Final = MappingProxyType({"read": 1, "list": 2, "write": 3, "deny": 4})
@@ -101,15 +102,6 @@ def rules_of(rows: RowReader, token: Token, datacenter: str) -> Iterator[Rule]:
         if policy is not None and (not policy.datacenters or datacenter in policy.datacenters):
             yield from policy.rules
     for holder in holders:
-        for name in _names_in(datacenter, holder.services):
-            yield Rule("service", name, False, "write")
-            yield Rule("service", f"{name}-sidecar-proxy", False, "write")
-            yield Rule("service", "", True, "read")
-            yield Rule("node", "", True, "read")
-        for name in _names_in(datacenter, holder.nodes):
-            yield Rule("node", name, False, "write")
-            yield Rule("service", "", True, "read")
-
-
-def _names_in(datacenter: str, identities: Iterable[Identity]) -> list[str]:
-    return [each.name for each in identities if not each.datacenters or datacenter in each.datacenters]
+        for link in templates.links_of(holder):
+            if not link.datacenters or datacenter in link.datacenters:
+                yield from templates.expand(link)

@@ -18,12 +18,10 @@ from typing import Final
 from quorate.common.runtime.steps import Steps
 from quorate.services.consul import hcl
 from quorate.services.consul.hcl import HclError, Item
-from quorate.services.consul.store.acl_rows import Rule
+from quorate.services.consul.store.acl_rows import NAMED_RESOURCES, SINGLE_RESOURCES, Rule
 
 MAX_RULES_BYTES: Final = 64 * 1024
 
-_NAMED_RESOURCES: Final = ("agent", "event", "key", "node", "query", "service", "session")
-_SINGLE_RESOURCES: Final = ("acl", "keyring", "mesh", "operator", "peering")
 _SYNTAX_ERROR: Final = "Failed to parse ACL rules: "
 
 
@@ -46,7 +44,7 @@ def _read_rules(document: hcl.Object) -> Steps[tuple[Rule, ...]]:
     for item in document:
         kind = item.keys[0].casefold()
         resource = kind.removesuffix("_prefix")
-        if resource not in _NAMED_RESOURCES:
+        if resource not in NAMED_RESOURCES:
             others.append(item)
             continue
         for name, body in _blocks(item):
@@ -56,7 +54,7 @@ def _read_rules(document: hcl.Object) -> Steps[tuple[Rule, ...]]:
             rules.append(Rule(resource, name, kind != resource, _access(kind, settings.get("policy", ""))))
             if intentions := settings.get("intentions"):  # Quorate has no intentions, so this grants nothing.
                 _access(f"{kind} intentions", intentions)
-    settings = yield from _read_settings(tuple(others), _SINGLE_RESOURCES)
+    settings = yield from _read_settings(tuple(others), SINGLE_RESOURCES)
     return (*(Rule(kind, "", True, _access(kind, value)) for kind, value in settings.items() if value), *rules)
 
 

@@ -1,4 +1,4 @@
-"""The endpoints under `/v1/acl/`: bootstrap, tokens, policies and roles.
+"""The endpoints under `/v1/acl/`: bootstrap, tokens, policies, templated policies and roles.
 
 The router has waited for a read index before a handler runs, so the handlers of writes validate against current rows.
 Only a token's owner and callers with `acl = "write"` see its secret.
@@ -8,14 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from http import HTTPStatus
+from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
-from quorate.net.http1.messages import HandlerResult, Response
+from quorate.net.http1.messages import HandlerResult, Response, text_response
+from quorate.services.consul.acl import templates
 from quorate.services.consul.acl.access_control import NOT_FOUND, AccessControl, management_token
 from quorate.services.consul.acl.rules import RulesError, parse_rules
 from quorate.services.consul.api import acl_json
@@ -30,7 +34,6 @@ from quorate.services.consul.api.acl_json import (
 )
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.body import decode_body
-from quorate.services.consul.api.request import NOT_FOUND as EMPTY_NOT_FOUND
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import acl
@@ -41,6 +44,7 @@ from quorate.services.consul.uuids import UUID
 
 T = TypeVar("T")
 
+_NO_TOKEN: Final = f"token does not exist: {NOT_FOUND}"
 _ITEM_WORK: Final = 40
 """The work of describing one item of a list, in the units of `Steps`."""
 _SHOWN_KINDS: Final = MappingProxyType(
@@ -51,7 +55,7 @@ _SHOWN_KINDS: Final = MappingProxyType(
 
 def _id_in_path(request: Request, kind: str) -> str:
     if not request.tail:
-        raise ConsulError(400, f"Bad request: Missing {kind} ID")
+        raise ConsulError(400, f"Missing {kind} ID")
     target = request.tail.removesuffix("/clone") if request.http.method == "PUT" else request.tail
     if not UUID.fullmatch(target):
         raise ConsulError(500, f"failed acl {kind} lookup: index error: UUID must be 36 characters")
@@ -60,7 +64,7 @@ def _id_in_path(request: Request, kind: str) -> str:
 
 def _authorized_body(request: Request, body_type: type[T], kind: str) -> T:
     request.authorizer.require("acl", "", "write")
-    return decode_body(request.http.body, body_type, f"Bad request: {kind} decoding failed: ")
+    return decode_body(request.http.body, body_type, f"{kind} decoding failed: ")
 
 
 def _found(source: State | View, kind: bytes, value: Any) -> Found:
@@ -80,9 +84,8 @@ def _list(request: Request, kind: bytes, describe: Callable[[View, str], Any]) -
     """Respond with `describe` of each ID of a kind, except where that is None."""
 
     def ids(view: View) -> Iterator[str]:
-        builtin = {TOKENS: rows.ANONYMOUS_ID, POLICIES: rows.MANAGEMENT_POLICY_ID}.get(kind)
-        if builtin is not None and view.get(rows.key_of(kind, builtin)) is None:
-            yield builtin
+        builtin = {TOKENS: [rows.ANONYMOUS_ID], POLICIES: list(rows.BUILTIN_POLICIES)}.get(kind, [])
+        yield from (each for each in builtin if view.get(rows.key_of(kind, each)) is None)
         yield from (key[len(kind) :].decode() for key, _, _ in view.scan(kind))
 
     def build(view: View) -> Steps[Found]:
@@ -123,7 +126,7 @@ def read_own_token(request: Request) -> HandlerResult:
     def query(state: State) -> Found:
         token = request.backend.component(AccessControl).find_token(request.token) if request.token else None
         if token is None:
-            raise ConsulError(403, NOT_FOUND)
+            raise ConsulError(403, _NO_TOKEN)
         return _found(state, TOKENS, describe_token(state, token))
 
     return request.read(query)
@@ -131,15 +134,44 @@ def read_own_token(request: Request) -> HandlerResult:
 
 def read_token(request: Request) -> HandlerResult:
     token_id = _id_in_path(request, "token")
-    if "expanded" in request.query:
-        raise ConsulError(400, "Bad request: Quorate does not support the parameter expanded")
 
-    def describe(state: State) -> Any:
+    def query(state: State) -> Found | Scan:
+        request.authorizer.require("acl", "", "read")
         if (token := _live_token(request, state, token_id)) is None:
-            raise ConsulError(403, NOT_FOUND)
-        return describe_token(state, token, shows_secret=request.authorizer.allows("acl", "", "write"))
+            raise ConsulError(403, _NO_TOKEN)
+        fields = describe_token(state, token, shows_secret=request.authorizer.allows("acl", "", "write"))
+        if "expanded" in request.query:
+            return Scan((TOKENS, POLICIES, ROLES, VERSIONS), partial(_expand_token, request, token, fields))
+        return _found(state, TOKENS, fields)
 
-    return _read(request, TOKENS, describe)
+    return request.read(query)
+
+
+def _expand_token(request: Request, token: Token, fields: dict[str, Any], view: View) -> Steps[Found]:
+    """Return a token's `fields` together with all roles and policies that apply to it."""
+    fields |= {
+        "NamespaceDefaultPolicyIDs": None,
+        "NamespaceDefaultRoleIDs": None,
+        "AgentACLDefaultPolicy": request.backend.component(AccessControl).default_policy,
+        "AgentACLDownPolicy": "extend-cache",
+        "ResolvedByAgent": request.backend.node_name,
+    }
+    policy_ids, links = dict.fromkeys(token.policies), dict.fromkeys(templates.links_of(token))
+    with request.body_writer("read the policies by their IDs") as body:
+        body.begin(msgspec.json.encode(fields)[:-1] + b',"ExpandedRoles":[')
+        for role in filter(None, map(partial(rows.get_role, view), token.roles)):
+            body.add(describe_role(view, role))
+            policy_ids |= dict.fromkeys(role.policies)
+            links |= dict.fromkeys(templates.links_of(role))
+            yield _ITEM_WORK
+        body.end(b"]")
+        body.begin(b'"ExpandedPolicies":[')
+        for policy in chain(map(partial(rows.get_policy, view), policy_ids), map(templates.synthetic_policy, links)):
+            if policy is not None:
+                body.add(describe_policy(policy))
+            yield _ITEM_WORK
+        body.end(b"]}")
+    return _found(view, TOKENS, body.finish())
 
 
 def list_tokens(request: Request) -> HandlerResult:
@@ -151,7 +183,7 @@ def list_tokens(request: Request) -> HandlerResult:
         token = _live_token(request, view, token_id)
         if token is None or method or (policy and policy not in token.policies) or (role and role not in token.roles):
             return None
-        if service and all(identity.name != service for identity in token.services):
+        if service and (templates.SERVICE, service) not in ((t.template, t.name) for t in templates.links_of(token)):
             return None
         return describe_token(view, token, shows_secret=request.authorizer.allows("acl", "", "write"))
 
@@ -193,7 +225,7 @@ def _new_token(request: Request, body: TokenBody) -> Token:
 def _cloned_token(request: Request, body: TokenBody) -> Token:
     backend = request.backend
     if (original := _live_token(request, backend.store, _id_in_path(request, "token"))) is None:
-        raise ConsulError(403, NOT_FOUND)
+        raise ConsulError(403, _NO_TOKEN)
     return replace(
         original,
         id=backend.new_uuid(),
@@ -206,7 +238,7 @@ def _cloned_token(request: Request, body: TokenBody) -> Token:
 def _updated_token(request: Request, body: TokenBody) -> Token:
     token_id, store = _id_in_path(request, "token"), request.backend.store
     if body.accessor_id.lower() not in ("", token_id):
-        raise ConsulError(400, "Bad request: Token Accessor ID in URL and payload do not match")
+        raise ConsulError(400, "Token Accessor ID in URL and payload do not match")
     if (old := _live_token(request, store, token_id)) is None:
         raise ConsulError(500, "Cannot find token")
     if body.secret_id not in ("", old.secret):
@@ -234,8 +266,8 @@ def _id_to_write(request: Request, body: PolicyBody | RoleBody, kind: str) -> st
     """Return the ID in the path of an update, or a new one."""
     if body.id.lower() not in ("", request.tail.lower()):
         if kind == "Policy" and not request.tail:
-            raise ConsulError(400, "Bad request: Cannot specify the ID when creating a new policy")
-        raise ConsulError(400, f"Bad request: {kind} ID in URL and payload do not match")
+            raise ConsulError(400, "Cannot specify the ID when creating a new policy")
+        raise ConsulError(400, f"{kind} ID in URL and payload do not match")
     if request.tail and not UUID.fullmatch(request.tail):
         raise ConsulError(500, f"{kind} ID invalid UUID")
     return request.tail.lower() or request.backend.new_uuid()
@@ -243,17 +275,20 @@ def _id_to_write(request: Request, body: PolicyBody | RoleBody, kind: str) -> st
 
 def _lookup_key(request: Request, kind: str, by_name: bool) -> str:
     if by_name and not request.tail:
-        raise ConsulError(400, f"Bad request: Missing {kind} Name")
+        raise ConsulError(400, f"Missing {kind} Name")
     return request.tail if by_name else _id_in_path(request, kind)
+
+
+def _missing(kind: str) -> Response:
+    return text_response(f"Requested {kind} does not exist: {NOT_FOUND}", HTTPStatus.NOT_FOUND)
 
 
 def read_policy(request: Request, *, by_name: bool = False) -> HandlerResult:
     key = _lookup_key(request, "policy", by_name)
 
     def describe(state: State) -> Any:
-        if (policy := (rows.policy_by_name if by_name else rows.get_policy)(state, key)) is None:
-            raise ConsulError(403, NOT_FOUND)
-        return describe_policy(policy)
+        policy = (rows.policy_by_name if by_name else rows.get_policy)(state, key)
+        return _missing("policy") if policy is None else describe_policy(policy)
 
     return _read(request, POLICIES, describe)
 
@@ -268,10 +303,12 @@ def list_policies(request: Request) -> HandlerResult:
 
 async def put_policy(request: Request) -> Response:
     body = _authorized_body(request, PolicyBody, "Policy")
-    policy_id, name = _id_to_write(request, body, "Policy"), acl_json.check_name("Policy", body.name)
-    if policy_id == rows.MANAGEMENT_POLICY_ID and (body.datacenters or body.rules != rows.MANAGEMENT_POLICY.source):
+    policy_id = _id_to_write(request, body, "Policy")
+    builtin = rows.BUILTIN_POLICIES.get(policy_id)
+    name = body.name if builtin and body.name == builtin.name else acl_json.check_name("Policy", body.name)
+    if builtin and (body.datacenters or body.rules != builtin.source):
         field = "Datacenters" if body.datacenters else "Rules"
-        raise ConsulError(500, f"Changing the {field} for the builtin global-management policy is not permitted")
+        raise ConsulError(500, f"Changing the {field} for the builtin {builtin.name} policy is not permitted")
     try:
         rules = await request.backend.config.scheduler.run(parse_rules(body.rules), Priority.BULK)
     except RulesError as error:
@@ -295,7 +332,7 @@ def read_role(request: Request, *, by_name: bool = False) -> HandlerResult:
 
     def describe(state: State) -> Any:
         role = (rows.role_by_name if by_name else rows.get_role)(state, key)
-        return EMPTY_NOT_FOUND if role is None else describe_role(state, role)
+        return _missing("role") if role is None else describe_role(state, role)
 
     return _read(request, ROLES, describe)
 
@@ -322,6 +359,28 @@ def delete_role(request: Request) -> HandlerResult:
     command = acl.DeleteRole(_id_in_path(request, "role"))
     request.authorizer.require("acl", "", "write")
     return request.write(command)
+
+
+# --- Templated policies ------------------------------------------------------------------------
+
+
+def list_templates(request: Request) -> Response:
+    request.authorizer.require("acl", "", "read")
+    return request.respond({name: acl_json.describe_template(name) for name in templates.TEMPLATES})
+
+
+def read_template(request: Request) -> Response:
+    request.authorizer.require("acl", "", "read")
+    if request.tail not in templates.TEMPLATES:
+        raise ConsulError(400, f"Invalid templated policy Name: {request.tail}")
+    return request.respond(acl_json.describe_template(request.tail))
+
+
+def preview_template(request: Request) -> Response:
+    request.authorizer.require("acl", "", "read")
+    variables = request.decode(acl_json.TemplateVariables) if request.http.body else None
+    link = acl_json.parse_template_link(acl_json.TemplateLinkBody(request.tail, variables), 400)
+    return request.respond(describe_policy(templates.synthetic_policy(link)))
 
 
 def _route(method: str, path: str, handler: Callable[[Request], HandlerResult]) -> Route:
@@ -353,4 +412,7 @@ ROUTES: Final = (
     _route("GET", "role/", read_role),
     _route("PUT", "role/", put_role),
     _route("DELETE", "role/", delete_role),
+    _route("GET", "templated-policies", list_templates),
+    _route("GET", "templated-policy/name/", read_template),
+    _route("POST", "templated-policy/preview/", preview_template),
 )

@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from quorate.services.consul.acl.templates import TEMPLATES
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, format_duration, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import acl_rows
-from quorate.services.consul.store.acl_rows import Identity, Policy, Role, RowReader, Token
+from quorate.services.consul.store.acl_rows import Identity, Policy, Role, RowReader, TemplateLink, Token
 from quorate.services.consul.store.state import encode
 from quorate.services.consul.uuids import UUID
 
@@ -25,6 +26,7 @@ MAX_TTL_NS: Final = 24 * 3600 * SECOND_NS
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}")
 _IDENTITY_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
 _NAME_RULE: Final = "Only alphanumeric characters, '-' and '_' are allowed"
+_NAME_SCHEMA: Final = '{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}'
 _VERSION_FIELDS: Final = ("Hash", "CreateIndex", "ModifyIndex")
 
 
@@ -47,6 +49,22 @@ class NodeIdentityBody(Body):
 
     node_name: str = ""
     datacenter: str = ""
+
+
+class TemplateVariables(Body):
+    """The variables of a templated policy."""
+
+    name: str = ""
+
+
+class TemplateLinkBody(Body):
+    """A templated policy in a request."""
+
+    ignored_fields = ("TemplateID",)
+
+    template_name: str = ""
+    template_variables: TemplateVariables | None = None
+    datacenters: tuple[str, ...] = ()
 
 
 class BootstrapBody(Body):
@@ -75,13 +93,14 @@ class _HolderBody(Body):
     policies: tuple[Link, ...] = ()
     service_identities: tuple[ServiceIdentityBody, ...] = ()
     node_identities: tuple[NodeIdentityBody, ...] = ()
+    templated_policies: tuple[TemplateLinkBody, ...] = ()
 
 
 class RoleBody(_HolderBody):
     """The body of a request that writes a role."""
 
     ignored_fields = _VERSION_FIELDS
-    unsupported_fields = (*TENANCY_FIELDS, "TemplatedPolicies")
+    unsupported_fields = TENANCY_FIELDS
 
     id: str = ""
     name: str = ""
@@ -91,7 +110,7 @@ class TokenBody(_HolderBody):
     """The body of a request that writes a token."""
 
     ignored_fields = (*_VERSION_FIELDS, "CreateTime")
-    unsupported_fields = (*TENANCY_FIELDS, "TemplatedPolicies", "AuthMethodNamespace")
+    unsupported_fields = (*TENANCY_FIELDS, "AuthMethodNamespace")
 
     accessor_id: str = ""
     secret_id: str = ""
@@ -106,7 +125,9 @@ class TokenBody(_HolderBody):
 def check_name(kind: str, name: str) -> str:
     if not name:
         raise ConsulError(500, f"Invalid {kind}: no Name is set")
-    if not _NAME.fullmatch(name):
+    if name.lower().startswith("builtin/"):
+        raise ConsulError(500, f"Invalid {kind}: invalid Name. Names cannot be prefixed with 'builtin/'")
+    if not all(map(_NAME.fullmatch, name.split("/", 1) if kind == "Policy" else [name])):
         raise ConsulError(500, f"Invalid {kind}: invalid Name. {_NAME_RULE}")
     return name
 
@@ -123,12 +144,14 @@ def check_new_id(field: str, value: str) -> str:
 def parse_links(rows: RowReader, body: TokenBody | RoleBody) -> dict[str, Any]:
     """Return the fields of a token or role that grant permissions."""
     kind, roles, is_local = ("token", body.roles, body.local) if isinstance(body, TokenBody) else ("role", (), False)
-    if sum(map(len, (body.policies, roles, body.service_identities, body.node_identities))) > MAX_LINKS:
-        raise ConsulError(400, f"Bad request: a {kind} can have at most {MAX_LINKS} policies, roles and identities")
+    links = body.policies, roles, body.service_identities, body.node_identities, body.templated_policies
+    if sum(map(len, links)) > MAX_LINKS:
+        raise ConsulError(400, f"a {kind} can have at most {MAX_LINKS} policies, roles and identities")
     fields = {
         "policies": _link_ids(rows, "policy", body.policies, acl_rows.get_policy, acl_rows.policy_by_name),
         "services": tuple(dict.fromkeys(_service_identity(each, kind, is_local) for each in body.service_identities)),
         "nodes": tuple(dict.fromkeys(_node_identity(each, kind) for each in body.node_identities)),
+        "templates": tuple(dict.fromkeys(map(parse_template_link, body.templated_policies))),
     }
     if kind == "token":
         fields["roles"] = _link_ids(rows, "role", roles, acl_rows.get_role, acl_rows.role_by_name)
@@ -171,13 +194,23 @@ def _node_identity(body: NodeIdentityBody, kind: str) -> Identity:
     return Identity(body.node_name, (body.datacenter,))
 
 
+def parse_template_link(body: TemplateLinkBody, error_status: int = 500) -> TemplateLink:
+    if (template := TEMPLATES.get(body.template_name)) is None:
+        raise ConsulError(error_status, f'no such ACL templated policy with Name "{body.template_name}"')
+    name = body.template_variables.name if body.template_variables and template.needs_name else ""
+    if template.needs_name and not _IDENTITY_NAME.fullmatch(name):
+        reason = f"the name is invalid. {_NAME_RULE}, in lower case" if name else "name is required"
+        raise ConsulError(error_status, f'validation error for templated policy "{body.template_name}": {reason}')
+    return TemplateLink(body.template_name, name, body.datacenters)
+
+
 def parse_expiration_ms(body: TokenBody, now_ms: int) -> int:
     """Return the Unix time at which a token should expire, or 0."""
     try:
         ttl = body.expiration_ttl
         ttl_ns = parse_duration_ns(ttl or "0") if isinstance(ttl, str) else ttl
     except ValueError as error:
-        raise ConsulError(400, f"Bad request: Token decoding failed: {error}") from None
+        raise ConsulError(400, f"Token decoding failed: {error}") from None
     if ttl_ns < 0:
         raise ConsulError(500, f"Token Expiration TTL '{format_duration(ttl_ns)}' should be > 0")
     time = body.expiration_time
@@ -186,7 +219,7 @@ def parse_expiration_ms(body: TokenBody, now_ms: int) -> int:
     if ttl_ns:
         raise ConsulError(500, "Token Expiration TTL and Expiration Time cannot both be set")
     if time.tzinfo is None:
-        raise ConsulError(400, "Bad request: Token decoding failed: ExpirationTime has no time zone")
+        raise ConsulError(400, "Token decoding failed: ExpirationTime has no time zone")
     return max(round(time.timestamp() * 1000), 1)
 
 
@@ -210,6 +243,16 @@ def describe_policy(policy: Policy, *, is_summary: bool = False) -> dict[str, An
     if is_summary or policy.datacenters:
         fields["Datacenters"] = policy.datacenters or None
     return fields | _version(policy)
+
+
+def describe_template(name: str) -> dict[str, Any]:
+    template = TEMPLATES[name]
+    return {
+        "TemplateName": name,
+        "Schema": _NAME_SCHEMA if template.needs_name else "",
+        "Template": acl_rows.format_rules(template.rules),
+        "Description": template.description,
+    }
 
 
 def describe_role(rows: RowReader, role: Role) -> dict[str, Any]:
@@ -240,6 +283,14 @@ def _links(rows: RowReader, holder: Token | Role) -> dict[str, Any]:
             for each in holder.services
         ],
         "NodeIdentities": [{"NodeName": each.name, "Datacenter": each.datacenters[0]} for each in holder.nodes],
+        "TemplatedPolicies": [
+            {
+                "TemplateName": each.template,
+                **({"TemplateVariables": {"name": each.name}} if each.name else {}),
+                **({"Datacenters": each.datacenters} if each.datacenters else {}),
+            }
+            for each in holder.templates
+        ],
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -63,6 +63,8 @@ class Found(msgspec.Struct, frozen=True):
     prefixes: Sequence[bytes] = ()
     is_hash: bool = False
     """Whether `index` is a hash of the result instead, so that the query waits for any other value."""
+    is_filtered: bool = False
+    """Whether items were left out because the caller may not read them."""
 
 
 class View:
@@ -378,7 +380,7 @@ class BlockingQueries(Component):
     def _respond_or_park(self, query: Query, found: Found, min_index: int = 0) -> None:
         min_index = min_index or self.backend.store.min_index
         if found.index < min_index and not found.is_hash:
-            found = Found(found.value, min_index, found.keys, found.prefixes)
+            found = replace(found, index=min_index)
         if found.index > query.seen_index or (found.is_hash and found.index != query.seen_index):
             if self.finish(query):
                 query.reader.respond(found)
@@ -559,6 +561,7 @@ def _build_while_needed(shared: _SharedScan, reader: Reader, scan: Scan, view: V
             yield work + (view.read_bytes - start_bytes) // READ_BYTES_PER_WORK
     except StopIteration as stop:
         found: Found = stop.value
-        return Found(reader.encode(found.value), max(found.index, view.min_index), (), scan.prefixes)
+        index = max(found.index, view.min_index)
+        return Found(reader.encode(found.value), index, (), scan.prefixes, is_filtered=found.is_filtered)
     steps.close()
     return None

@@ -86,7 +86,7 @@ def _has_too_many_items(body: bytes) -> bool:
 def _convert(value: Any, value_type: Any) -> Any:
     """Return `value` with the names that `value_type` declares. In `value`, an object is a tuple of its members."""
     if not isinstance(value, _CONTAINERS):
-        return value
+        return "" if value is None and value_type is str else value
     origin, arguments = _split_type(value_type)
     if origin is UnionType:  # Only `X | None` can hold an object or an array.
         return _convert(value, arguments[0])

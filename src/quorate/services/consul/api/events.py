@@ -17,6 +17,7 @@ from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.api.request import Request, Route
+from quorate.services.consul.authorizer import ResultFilter
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.filters import FilterError, compile_pattern
 from quorate.services.consul.store import catalog_rows, events
@@ -89,13 +90,14 @@ def list_events(request: Request) -> HandlerResult:
     name, agent = request.query.get("name"), catalog_rows.fold_case(request.backend.node_name)
 
     def read(state: State) -> Found:
-        authorizer, items = request.authorizer, []
+        acl, items = ResultFilter(request.authorizer), []
         for key, _, data in state.scan(events.EVENTS):
             event = events.decode_event(data)
             is_wanted = (not name or name == event.name) and (event.agents is None or agent in event.agents)
-            if is_wanted and authorizer.allows("event", event.name, "read"):
+            if is_wanted and acl.can_read("event", event.name):
                 items.append(_describe(event, events.number_of(key)))
-        return Found(items, _hash_id(items[-1]["ID"]) if items else 1, [events.LAST_KEY], is_hash=True)
+        index = _hash_id(items[-1]["ID"]) if items else 1
+        return Found(items, index, [events.LAST_KEY], is_hash=True, is_filtered=acl.is_filtered)
 
     return request.read(read)
 

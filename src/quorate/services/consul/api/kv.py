@@ -17,6 +17,7 @@ from quorate.common.runtime.steps import Steps, run_to_completion
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.request import NOT_FOUND, TEXT, Request, Route
+from quorate.services.consul.authorizer import ResultFilter
 from quorate.services.consul.backend import Component
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import kv, sessions
@@ -98,7 +99,7 @@ class _Listing:
     def __init__(self, request: Request, floor: int) -> None:
         self.prefixes = row_key(request.tail), TOMBSTONES.by_name + request.tail.encode()
         self._request = request
-        self._authorizer = request.authorizer
+        self._acl = ResultFilter(request.authorizer)
         self._wants_names = "keys" in request.query
         self._index = floor
 
@@ -115,7 +116,8 @@ class _Listing:
             body.end(b"]")
         # Only the list of all names is never missing.
         is_found = body.size_bytes > len("[]") or (self._wants_names and not self._request.tail)
-        return Found(body.finish() if is_found else NOT_FOUND, self._index, (), self.prefixes[:1])
+        value = body.finish() if is_found else NOT_FOUND
+        return Found(value, self._index, (), self.prefixes[:1], is_filtered=self._acl.is_filtered)
 
     def _items(self, rows: RowSource) -> Iterator[Pair | str | None]:
         """Yield the item for each row, or None if the row is left out."""
@@ -125,7 +127,7 @@ class _Listing:
         for row, modify_index, data in rows.scan(self.prefixes[0]):
             self._index = max(self._index, modify_index)
             key = row[len(ENTRIES) :].decode()
-            if not self._authorizer.allows("key", key, "read"):
+            if not self._acl.can_read("key", key):
                 yield None
             elif not self._wants_names:
                 yield to_pair(key, decode_entry(data), modify_index)

@@ -12,12 +12,12 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
-from quorate._version import __version__
 from quorate.common.security.principal import Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
 from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
 from quorate.services.consul.agent.liveness import Liveness, agent_id
+from quorate.services.consul.api.discovery.members import CONSUL_VERSION, leader_address
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError, ServerError
@@ -73,13 +73,6 @@ def _server_id(backend: Backend, member: Member) -> str:
     return agent_id(backend.config.cluster_id, member.node)
 
 
-def leader_address(backend: Backend) -> str:
-    """Return the leader's peer address, or an empty string if it is unknown."""
-    leader, cluster = backend.group.leadership.leader, backend.config.cluster
-    members = () if cluster is None else cluster.members()
-    return next((member.address for member in members if member.node == leader), "")
-
-
 def get_leader(request: Request) -> Response:
     # Load balancers and Helm charts use a nonempty response as their readiness check.
     return request.respond("" if request.backend.config.is_disk_hung() else leader_address(request.backend))
@@ -100,10 +93,11 @@ async def _read_servers(request: Request) -> list[tuple[Member, str, dict[str, A
         await backend.sync()
     names = {agent.node.id: agent.node.name for agent in backend.component(Liveness).agents()}
     membership, leader = cluster.membership(), backend.group.leadership.leader
-    servers = []
+    servers, lags, applied_index = [], cluster.lags(), backend.group.describe().applied_index
     for member in membership.members:
         id_, is_voter = _server_id(backend, member), member.node in membership.voters
         fields = {"ID": id_, "Address": member.address, "Leader": member.node == leader, "Voter": is_voter}
+        fields["LastIndex"] = max(applied_index - lags.get(member.node, applied_index), 0)
         servers.append((member, names.get(id_, f"node-{member.node}"), fields))
     return servers
 
@@ -113,20 +107,18 @@ async def get_configuration(request: Request) -> Response:
     return request.respond({"Servers": servers, "Index": 0})  # Consul always reports 0.
 
 
-async def get_health(request: Request) -> Response:
-    """Report the servers' health as this node sees it. Quorate does not track the time of contacts or changes."""
+async def _read_health(request: Request) -> dict[str, Any]:
+    """Return the servers' health as this node sees it. Quorate does not track the time of contacts or changes."""
     members = await _read_servers(request)
     group, lags = request.backend.group, _cluster(request.backend).lags()
-    applied_index = group.describe().applied_index
     servers = [
         fields
         | {
             "Name": name,
             "SerfStatus": "alive" if member.node in lags else "failed",
-            "Version": __version__,
+            "Version": CONSUL_VERSION,
             "LastContact": "0s",
             "LastTerm": group.leadership.term,
-            "LastIndex": max(applied_index - lags.get(member.node, applied_index), 0),
             "Healthy": member.node in lags and lags[member.node] <= MAX_HEALTHY_LAG,
             "StableSince": "0001-01-01T00:00:00Z",
         }
@@ -135,8 +127,32 @@ async def get_health(request: Request) -> Response:
     is_healthy = all(server["Healthy"] for server in servers) and not request.backend.config.is_disk_hung()
     voters = [bool(server["Healthy"]) for server in servers if server["Voter"]]
     tolerance = max(sum(voters) - (len(voters) // 2 + 1), 0)
-    body = {"Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers}
-    return request.respond(body, 200 if is_healthy else 429)
+    return {"Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers}
+
+
+async def get_health(request: Request) -> Response:
+    health = await _read_health(request)
+    return request.respond(health, 200 if health["Healthy"] else 429)
+
+
+async def get_state(request: Request) -> Response:
+    """Report the same facts as `get_health` in a newer form, whose status is always 200."""
+    health = await _read_health(request)
+    servers = {server["ID"]: server for server in health["Servers"]}
+    voters = [id_ for id_, server in servers.items() if server["Voter"]]
+    leader = next((id_ for id_, server in servers.items() if server["Leader"]), "")
+    meta = {agent.node.id: agent.node.meta for agent in request.backend.component(Liveness).agents()}
+    for id_, server in servers.items():
+        del server["Leader"], server["Voter"]
+        server.update(
+            NodeStatus=server.pop("SerfStatus"),
+            Status="leader" if id_ == leader else "voter" if id_ in voters else "non-voter",
+            NodeType="voter",
+            ReadReplica=False,
+            Meta=meta.get(id_) or {},
+        )
+    health.update(Servers=servers, Leader=leader, Voters=voters, OptimisticFailureTolerance=health["FailureTolerance"])
+    return request.respond(health)
 
 
 async def _find_member(backend: Backend, field: str, value: str) -> Member:
@@ -153,9 +169,9 @@ async def remove_peer(request: Request) -> Response:
     fields = [field for field in ("id", "address") if field in request.query]
     if not fields:
         problem = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove"
-        raise ConsulError(400, f"Bad request: {problem}")
+        raise ConsulError(400, problem)
     if len(fields) > 1:
-        raise ConsulError(400, "Bad request: Must specify only one of ?id or ?address")
+        raise ConsulError(400, "Must specify only one of ?id or ?address")
     request.authorizer.require("operator", "", "write")
     with as_cluster_operator(request):
         member = await _find_member(request.backend, fields[0], request.query[fields[0]])
@@ -237,4 +253,5 @@ ROUTES: Final = (
     Route("DELETE", "/v1/operator/raft/peer", remove_peer),
     Route("POST", "/v1/operator/raft/transfer-leader", transfer_leader),
     Route("GET", "/v1/operator/autopilot/health", get_health),
+    Route("GET", "/v1/operator/autopilot/state", get_state),
 )

@@ -1,7 +1,7 @@
-"""The endpoints under `/v1/agent/` that concern the node's process: `reload`, `monitor`, `leave` and `token`.
+"""The endpoints under `/v1/agent/` that concern the node's process: `reload`, `monitor`, `metrics`, `leave`, `token`.
 
-The process serves all services. Besides the `agent` rule of the ACLs, these requests therefore need an operator of the
-cluster.
+The process serves all services. Besides the `agent` rule of the ACLs, `reload` and `monitor` therefore need an operator
+of the cluster.
 """
 
 from __future__ import annotations
@@ -10,15 +10,17 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Final
 
-from quorate.net.http1.messages import Response, StreamingResponse
+from quorate.net.http1.messages import Response, StreamingResponse, text_response
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.operator import as_cluster_operator, require_operator
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
 from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import catalog_rows, kv_rows
 
 MAX_BUFFERED_LINES: Final = 512
 """A client of `monitor` that falls further behind loses the oldest lines."""
@@ -68,11 +70,11 @@ def monitor(request: Request) -> StreamingResponse:
     request.authorizer.require("agent", backend.node_name, "read")
     with as_cluster_operator(request, "read a node's log"):
         if (level := _LEVELS.get(name.lower())) is None:
-            raise ConsulError(400, f"Bad request: Unknown log level: {name}")
+            raise ConsulError(400, f"Unknown log level: {name}")
         if not _LOGGER.isEnabledFor(level):
-            raise ConsulError(400, f"Bad request: this node does not log at the level {name}; see log.level")
+            raise ConsulError(400, f"this node does not log at the level {name}; see log.level")
         if "logjson" in request.query:
-            raise ConsulError(400, "Bad request: Quorate does not support the parameter logjson")
+            raise ConsulError(400, "Quorate does not support the parameter logjson")
 
     def check(authorizer: Authorizer) -> None:
         authorizer.require("agent", backend.node_name, "read")
@@ -96,6 +98,27 @@ async def _log_chunks(request: Request, level: int) -> AsyncIterator[bytes]:
         _LOGGER.removeHandler(buffer)
 
 
+def metrics(request: Request) -> Response:
+    """Report the few of Consul's gauges that have an exact equivalent. The admin listener has the node's own."""
+    backend = request.backend
+    request.authorizer.require("agent", backend.node_name, "read")
+    status = backend.group.describe()
+    gauges = {
+        "consul.raft.applied_index": status.applied_index,
+        "consul.raft.last_index": status.last_index,
+        "consul.server.isLeader": int(status.leader == backend.group.node_id),
+        "consul.state.kv_entries": backend.store.count(kv_rows.ENTRIES),
+        "consul.state.nodes": backend.store.count(catalog_rows.NODE_PREFIX),
+        "consul.state.service_instances": backend.store.count(catalog_rows.SERVICE_PREFIX),
+    }
+    if request.query.get("format") == "prometheus":
+        lines = (f"# TYPE {name} gauge\n{name} {value}\n" for name, value in gauges.items())
+        return text_response("".join(lines).replace(".", "_"))
+    timestamp = f"{datetime.fromtimestamp(backend.group.wall_ms() // 1000, UTC):%Y-%m-%d %H:%M:%S} +0000 UTC"
+    items = [{"Name": name, "Value": value, "Labels": {}} for name, value in gauges.items()]
+    return request.respond({"Timestamp": timestamp, "Gauges": items, "Points": [], "Counters": [], "Samples": []})
+
+
 def leave(request: Request) -> Response:
     """Refuse to leave. Service files run `consul leave` at every stop, but a removed node can never rejoin."""
     raise ConsulError(501, "Quorate does not support leave: stop the node with SIGTERM, or use `quorate member remove`")
@@ -111,6 +134,7 @@ def set_token(request: Request) -> Response:
 ROUTES: Final = (
     Route("PUT", "/v1/agent/reload", reload),
     Route("GET", "/v1/agent/monitor", monitor),
+    Route("GET", "/v1/agent/metrics", metrics),
     Route("PUT", "/v1/agent/leave", leave),
     Route("PUT", "/v1/agent/token/", set_token),
 )

@@ -34,7 +34,14 @@ from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_B
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
-from quorate.services.consul.errors import ConsulError, ServerError, TooManyQueriesError
+from quorate.services.consul.errors import (
+    PERMISSION_DENIED,
+    ConsulError,
+    PermissionDeniedError,
+    ServerError,
+    TooManyQueriesError,
+)
+from quorate.services.consul.store.acl_rows import ANONYMOUS_SECRET
 from quorate.services.consul.store.state import Command, State
 
 _log = logging.getLogger(__name__)
@@ -118,6 +125,10 @@ class Request:
         return token or (bearer.strip() if scheme.lower() == "bearer" else "")
 
     @property
+    def is_anonymous(self) -> bool:
+        return self.token in ("", ANONYMOUS_SECRET)
+
+    @property
     def authorizer(self) -> Authorizer:
         """The caller's permissions. They are resolved on first use, and again for each evaluation of a read."""
         return self._authorizer or self.resolve_token()
@@ -168,7 +179,9 @@ class Request:
         """Raise `ConsulError` if the body is larger than a value may be."""
         size, limit = len(self.http.body), self.backend.settings.max_value_bytes
         if size > limit:
-            message = f"Request body({size} bytes) too large, max size: {limit} bytes. See consul.max_value_bytes."
+            # OpenTofu looks for "too large". Vault looks for "is too large" or, in older versions, "Value exceeds".
+            reason = "The transaction is too large for" if self.route_path == "/v1/txn" else "Value exceeds"
+            message = f"Request body({size} bytes) too large, max size: {limit} bytes. {reason} consul.max_value_bytes."
             raise ConsulError(413, message)
 
     def decode(self, body_type: type[T]) -> T:
@@ -211,6 +224,32 @@ class Request:
         """Return a writer for a list that may be large. `advice` tells the client how to get a smaller one."""
         return BodyWriter(self.backend.config.memory, advice, "pretty" in self.query)
 
+    def filter_headers(self, is_filtered: bool) -> tuple[tuple[str, str], ...]:
+        """Return the header that marks a partial result. An anonymous caller must not learn that more exists."""
+        return (("X-Consul-Results-Filtered-By-ACLs", "true"),) if is_filtered and not self.is_anonymous else ()
+
+    def query_metadata(self, index: int, is_filtered: bool = False) -> dict[str, Any]:
+        """Return the fields with which a few endpoints repeat their headers in the body."""
+        return {
+            "Index": index,
+            "LastContact": self.backend.staleness_ms() * MILLISECOND_NS if self.is_stale else 0,
+            "KnownLeader": self.backend.group.leadership.leader is not None,
+            "ConsistencyLevel": "",
+            "NotModified": False,
+            "Backend": 0,
+            "ResultsFilteredByACLs": is_filtered and not self.is_anonymous,
+        }
+
+    def describe_error(self, error: ConsulError) -> str:
+        """Return the text of an error. That of a denial names the caller's token by its accessor ID."""
+        if not isinstance(error, PermissionDeniedError):
+            return error.message
+        if self.is_anonymous:
+            hint = "The anonymous token is used implicitly when a request does not specify a token."
+            return f"{PERMISSION_DENIED}: anonymous token {error.reason}. {hint}"
+        token = self._access_control.find_token(self.token)
+        return f"{PERMISSION_DENIED}: token with AccessorID '{token.id}' {error.reason}" if token else error.message
+
     def error_response(self, error: Exception) -> Response:
         """Return the response for a handler's exception. Denials are audited, and unexpected exceptions logged."""
         if not isinstance(error, ConsulError):
@@ -221,7 +260,11 @@ class Request:
         headers = (CONNECTION_CLOSE,) if isinstance(error, TooManyQueriesError) else ()
         is_client_error = error.status == 500 and not isinstance(error, ServerError)
         return Response(
-            HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"), headers, is_client_error
+            HTTPStatus(error.status),
+            TEXT,
+            self.describe_error(error).encode(errors="replace"),
+            headers,
+            is_client_error,
         )
 
     def record_denial(self, reason: str) -> None:
@@ -277,32 +320,38 @@ class Request:
         return self.backend.staleness_ms() * MILLISECOND_NS <= max_stale_ns if max_stale_ns > 0 else allows_stale
 
     def read(
-        self, function: Callable[[State], Found | Scan], *, can_block: bool = True, has_index: bool = True
+        self,
+        function: Callable[[State], Found | Scan],
+        *,
+        can_block: bool = True,
+        has_index: bool = True,
+        seen_hash: int = 0,
     ) -> DeferredResponse:
         """Respond with the result of `function`, in the requested consistency mode, and block if `index` is given.
 
         `function` may run many times, and may raise `ConsulError`. It should check the caller's permissions itself.
         Its result may be shared, so it must depend on nothing in the request but `_Read.identity`.
         Without `has_index`, the response lacks the `X-Consul-Index` and leader headers, like those of Consul's agents.
+        `seen_hash` takes the place of `index` for an endpoint that blocks on the hash of its result.
         """
         is_stale = self.is_stale
         read = _Read(self, function, has_index, is_stale)
         query = Query(self._queries, read, is_stale)
         read.response.on_abandoned = query.cancel
-        if can_block and ("index" in self.query or "wait" in self.query):
-            seen_index, wait_s = self._parse_blocking()
+        if seen_hash or (can_block and ("index" in self.query or "wait" in self.query)):
+            seen_index, wait_s = self._parse_blocking(seen_hash)
             self._queries.run(query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)))
         else:
             self._queries.run(query)
         return read.response
 
-    def _parse_blocking(self) -> tuple[int, float]:
+    def _parse_blocking(self, seen_hash: int) -> tuple[int, float]:
         try:
             wait_s = parse_duration_ns(self.query.get("wait") or "0") / SECOND_NS
         except ValueError:
             raise ConsulError(400, "Invalid wait time") from None
         try:
-            seen_index = (self.uint("index") or 0) if self.query.get("index") else 0
+            seen_index = seen_hash or (self.uint("index") if self.query.get("index") else 0)
         except ConsulError:
             raise ConsulError(400, "Invalid index") from None
         if not seen_index:
@@ -363,12 +412,17 @@ class _Read:
                 ("X-Consul-Index", str(found.index)),
                 ("X-Consul-KnownLeader", "false" if request.backend.group.leadership.leader is None else "true"),
                 ("X-Consul-LastContact", str(request.backend.staleness_ms()) if self._is_stale else "0"),
+                ("X-Consul-Query-Backend", "blocking-query"),
             )
+        if found.is_filtered:
+            headers += request.filter_headers(True)
         if isinstance(encoded, Response):
             headers += encoded.headers
             self.response.resolve(Response(encoded.status, encoded.content_type, encoded.body, headers))
         else:
             request.require_while_open()
+            # The server adds these only to responses that are not streamed.
+            headers += request.backend.component(AccessControl).response_headers(request.http)
             self.response.resolve(StreamingResponse(JSON, encoded.stream(request.http.set_held_bytes), headers))
 
     def fail(self, error: Exception) -> None:

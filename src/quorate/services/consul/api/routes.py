@@ -111,7 +111,7 @@ class Router:
         """Return the metrics of a request's route. Blocking queries and snapshots count as long-running."""
         if http is None or (prefix := self._match(http.path)) is None:
             return self._other_operation
-        waits = "index=" in http.query or prefix == snapshot.PATH
+        waits = "index=" in http.query or "hash=" in http.query or prefix == snapshot.PATH
         return self._operations.get((http.method, prefix, waits), self._other_operation)
 
     def handle(self, http: messages.Request) -> HandlerResult:

@@ -9,6 +9,7 @@ from quorate.net.http1.messages import HandlerResult, Response
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.request import Request, Route
+from quorate.services.consul.authorizer import ResultFilter
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
@@ -133,9 +134,11 @@ def info(request: Request) -> HandlerResult:
     session_id = _require_id(request)
 
     def read(state: State) -> Found:
-        authorizer, session = request.authorizer, sessions.get_session(state, session_id)
-        result = [_describe(session)] if session and authorizer.allows("session", session.node, "read") else []
-        return Found(result, state.index_of(sessions.INDEX_KEY), [sessions.session_key(session_id)])
+        acl, session = ResultFilter(request.authorizer), sessions.get_session(state, session_id)
+        result = [_describe(session)] if session and acl.can_read("session", session.node) else []
+        return Found(
+            result, state.index_of(sessions.INDEX_KEY), [sessions.session_key(session_id)], is_filtered=acl.is_filtered
+        )
 
     return request.read(read)
 
@@ -151,18 +154,18 @@ def list_node(request: Request) -> HandlerResult:
 
 
 def _scan(request: Request, state: State, node: str | None) -> Scan:
-    authorizer, index = request.authorizer, state.index_of(sessions.INDEX_KEY)
+    acl, index = ResultFilter(request.authorizer), state.index_of(sessions.INDEX_KEY)
 
     def build(view: View) -> Steps[Found]:
         with request.body_writer("list the sessions of one node") as body:
             body.begin(b"[")
             for _, _, data in view.scan(sessions.SESSIONS):
                 session = sessions.decode_session(data)
-                if node in (None, fold_case(session.node)) and authorizer.allows("session", session.node, "read"):
+                if node in (None, fold_case(session.node)) and acl.can_read("session", session.node):
                     body.add(_describe(session))
                 yield 5
             body.end(b"]")
-        return Found(body.finish(), index)
+        return Found(body.finish(), index, is_filtered=acl.is_filtered)
 
     return Scan([sessions.SESSIONS], build)
 

@@ -28,7 +28,7 @@ class PutPolicy(Command, frozen=True, tag=60):
 
 
 class DeletePolicy(Command, frozen=True, tag=61):
-    """Deletes a policy, if it exists."""
+    """Deletes a policy."""
 
     id: str
 
@@ -42,7 +42,7 @@ class PutRole(Command, frozen=True, tag=62):
 
 
 class DeleteRole(Command, frozen=True, tag=63):
-    """Deletes a role, if it exists."""
+    """Deletes a role."""
 
     id: str
 
@@ -56,7 +56,7 @@ class PutToken(Command, frozen=True, tag=64):
 
 
 class DeleteToken(Command, frozen=True, tag=65):
-    """Deletes a token, if it exists."""
+    """Deletes a token."""
 
     id: str
 
@@ -93,10 +93,11 @@ def put_policy(state: State, command: PutPolicy) -> Policy | Failure:
 
 
 def delete_policy(state: State, command: DeletePolicy) -> bool | Failure:
-    if command.id == rows.MANAGEMENT_POLICY_ID:
-        return Failure(500, "Delete operation not permitted on the builtin global-management policy")
-    if (old := rows.get_policy(state, command.id)) is not None:
-        _replace_named(state, rows.POLICIES, rows.POLICY_NAMES, old, None)
+    if builtin := rows.BUILTIN_POLICIES.get(command.id):
+        return Failure(500, f"Delete operation not permitted on the builtin {builtin.name} policy")
+    if (old := rows.get_policy(state, command.id)) is None:
+        return Failure(404, "Cannot find policy to delete")
+    _replace_named(state, rows.POLICIES, rows.POLICY_NAMES, old, None)
     return True
 
 
@@ -112,9 +113,10 @@ def put_role(state: State, command: PutRole) -> Role | Failure:
     return role
 
 
-def delete_role(state: State, command: DeleteRole) -> bool:
-    if (old := rows.get_role(state, command.id)) is not None:
-        _replace_named(state, rows.ROLES, rows.ROLE_NAMES, old, None)
+def delete_role(state: State, command: DeleteRole) -> bool | Failure:
+    if (old := rows.get_role(state, command.id)) is None:
+        return Failure(404, "Cannot find role to delete")
+    _replace_named(state, rows.ROLES, rows.ROLE_NAMES, old, None)
     return True
 
 
@@ -156,10 +158,11 @@ def put_token(state: State, command: PutToken) -> Token | Failure:
 def delete_token(state: State, command: DeleteToken) -> bool | Failure:
     if command.id == rows.ANONYMOUS_ID:
         return Failure(500, "Delete operation not permitted on the anonymous token")
-    if (token := rows.get_token(state, command.id)) is not None:
-        for key in (key_of(rows.TOKENS, token.id), rows.secret_key(token.secret), rows.expiration_key(token)):
-            state.delete(key)
-        state.put(rows.VERSIONS + rows.TOKENS)
+    if (token := rows.get_token(state, command.id)) is None:
+        return Failure(404, "Cannot find token to delete")  # Nomad matches this text when it revokes a token.
+    for key in (key_of(rows.TOKENS, token.id), rows.secret_key(token.secret), rows.expiration_key(token)):
+        state.delete(key)
+    state.put(rows.VERSIONS + rows.TOKENS)
     return True
 
 

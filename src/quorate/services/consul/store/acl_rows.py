@@ -1,6 +1,6 @@
 """The rows of Consul's ACL system (tokens, policies and roles), their keys, and functions that read them.
 
-The anonymous token and the global-management policy exist from the start. They have no row until they are changed.
+The anonymous token and the built-in policies exist from the start. They have no row until they are changed.
 Tokens and roles link to policies and roles by ID. A link to a deleted row stays in place and is ignored.
 """
 
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import enum
 import hashlib
+from collections.abc import Iterable
+from types import MappingProxyType
 from typing import Final, Protocol
 
 import msgspec
@@ -17,6 +19,7 @@ from quorate.services.consul.store.state import State
 
 RESERVED_ID_PREFIX: Final = "00000000-0000-0000-0000-0000000000"
 MANAGEMENT_POLICY_ID: Final = RESERVED_ID_PREFIX + "01"
+READ_ONLY_POLICY_ID: Final = RESERVED_ID_PREFIX + "02"
 ANONYMOUS_ID: Final = RESERVED_ID_PREFIX + "02"
 ANONYMOUS_SECRET: Final = "anonymous"
 
@@ -68,6 +71,14 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     """If this is not empty, the identity is valid only in these datacenters."""
 
 
+class TemplateLink(msgspec.Struct, frozen=True, array_like=True):
+    """A templated policy of a token or role: one of `acl.templates`, with the value of its only variable."""
+
+    template: str
+    name: str = ""
+    datacenters: tuple[str, ...] = ()
+
+
 class Policy(msgspec.Struct, frozen=True, array_like=True):
     """A named set of rules."""
 
@@ -90,6 +101,7 @@ class Role(msgspec.Struct, frozen=True, array_like=True):
     policies: tuple[str, ...] = ()
     services: tuple[Identity, ...] = ()
     nodes: tuple[Identity, ...] = ()
+    templates: tuple[TemplateLink, ...] = ()
     create_index: int = 0
     modify_index: int = 0
 
@@ -104,6 +116,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     roles: tuple[str, ...] = ()
     services: tuple[Identity, ...] = ()
     nodes: tuple[Identity, ...] = ()
+    templates: tuple[TemplateLink, ...] = ()
     is_local: bool = False
     expires_ms: int = 0
     """A Unix time, or 0 if the token does not expire."""
@@ -114,21 +127,42 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     def __repr__(self) -> str:
         return f"Token({self.id!r})"
 
+    @property
+    def links(self) -> tuple[tuple[object, ...], ...]:
+        """All fields that grant permissions."""
+        return self.policies, self.roles, self.services, self.nodes, self.templates
+
     def is_expired(self, time_ms: int) -> bool:
         return 0 < self.expires_ms <= time_ms
 
 
-_NAMED: Final = ("agent", "event", "key", "node", "query", "service", "session")
-_SINGLE: Final = ("acl", "keyring", "operator")
-MANAGEMENT_POLICY: Final = Policy(
-    MANAGEMENT_POLICY_ID,
-    "global-management",
-    "Builtin Policy that grants unlimited access",
-    "".join(f'{resource} = "write"\n' for resource in _SINGLE)
-    + "".join(f'{resource}_prefix "" {{\n\tpolicy = "write"\n}}\n' for resource in _NAMED),
-    tuple(Rule(resource, "", True, "write") for resource in _SINGLE + _NAMED),
-    create_index=1,
-    modify_index=1,
+NAMED_RESOURCES: Final = ("agent", "event", "key", "node", "query", "service", "session")
+SINGLE_RESOURCES: Final = ("acl", "keyring", "mesh", "operator", "peering")
+
+
+def format_rules(rules: Iterable[Rule]) -> str:
+    """Return rules as HCL. Their names must need no escaping."""
+    return "".join(
+        f'{rule.resource} = "{rule.access}"\n'
+        if rule.resource in SINGLE_RESOURCES
+        else f'{rule.resource}{"_prefix" if rule.is_prefix else ""} "{rule.name}" {{\n\tpolicy = "{rule.access}"\n}}\n'
+        for rule in rules
+    )
+
+
+def _builtin_policy(policy_id: str, name: str, access: str, scope: str) -> tuple[str, Policy]:
+    rules = tuple(Rule(resource, "", True, access) for resource in SINGLE_RESOURCES + NAMED_RESOURCES)
+    description = f"Builtin Policy that grants unlimited {scope}"
+    return policy_id, Policy(policy_id, name, description, format_rules(rules), rules, create_index=1, modify_index=1)
+
+
+BUILTIN_POLICIES: Final = MappingProxyType(
+    dict(
+        [
+            _builtin_policy(MANAGEMENT_POLICY_ID, "global-management", "write", "access"),
+            _builtin_policy(READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access"),
+        ]
+    )
 )
 ANONYMOUS_TOKEN: Final = Token(ANONYMOUS_ID, ANONYMOUS_SECRET, "Anonymous Token", create_index=1, modify_index=1)
 
@@ -158,7 +192,7 @@ def get_token(rows: RowReader, token_id: str) -> Token | None:
 
 def get_policy(rows: RowReader, policy_id: str) -> Policy | None:
     row = rows.get(key_of(POLICIES, policy_id))
-    return _decode_policy(row[1]) if row else MANAGEMENT_POLICY if policy_id == MANAGEMENT_POLICY_ID else None
+    return _decode_policy(row[1]) if row else BUILTIN_POLICIES.get(policy_id)
 
 
 def get_role(rows: RowReader, role_id: str) -> Role | None:
@@ -175,8 +209,8 @@ def token_by_secret(rows: RowReader, secret: str) -> Token | None:
 
 def policy_by_name(rows: RowReader, name: str) -> Policy | None:
     row = rows.get(key_of(POLICY_NAMES, name))
-    policy = get_policy(rows, row[1].decode() if row else MANAGEMENT_POLICY_ID)
-    return policy if policy is not None and policy.name.lower() == name.lower() else None
+    policies = (get_policy(rows, policy_id) for policy_id in ([row[1].decode()] if row else BUILTIN_POLICIES))
+    return next((policy for policy in policies if policy and policy.name.lower() == name.lower()), None)
 
 
 def role_by_name(rows: RowReader, name: str) -> Role | None:

@@ -211,7 +211,9 @@ def _check_copied_bytes(state: State, node: str, service: Service | None, servic
     for key, count in check_counts.items():
         size_bytes += count * len(rows.data_of(state.table, key))
     if size_bytes > MAX_COPIED_BYTES:
-        return Failure(413, f"The service's tags, repeated in each of its checks, exceed {MAX_COPIED_BYTES} bytes")
+        return Failure(
+            413, f"The service is too large: its tags, repeated in each check, exceed {MAX_COPIED_BYTES} bytes"
+        )
     return None
 
 
@@ -287,7 +289,7 @@ def add_check(state: State, command: AddCheck) -> Steps[bool | Failure]:
     if check.service_id:
         service = rows.get_service(state.table, node.name, check.service_id)
         if service is None or not service.is_managed:
-            return Failure(500, f'ServiceID "{check.service_id}" does not exist')
+            return Failure(404, f'ServiceID "{check.service_id}" does not exist')
     if failure := _check_reserved_ids("", (check,)):
         return failure
     yield from _put_checks(state, [_as_managed(state, replace(check, node=node.name))])

@@ -259,12 +259,12 @@ def get_node(table: Table | RowSource, node: str) -> Node | None:
     return None if row is None else decode_node(row[1])
 
 
-def get_service(table: Table, node: str, service_id: str) -> Service | None:
+def get_service(table: Table | RowSource, node: str, service_id: str) -> Service | None:
     row = table.get(service_key(node, service_id))
     return None if row is None else decode_service(row[1])
 
 
-def get_check(table: Table, node: str, check_id: str) -> Check | None:
+def get_check(table: Table | RowSource, node: str, check_id: str) -> Check | None:
     row = table.get(check_key(node, check_id))
     return None if row is None else decode_check(row[1])
 

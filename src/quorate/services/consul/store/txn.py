@@ -1,4 +1,4 @@
-"""Transactions over keys. They are atomic, have one index, and read their own writes.
+"""Transactions over keys and the catalog. They are atomic, have one index, and read their own writes.
 
 The operations change the store directly. All of them run even after one has failed, because the client receives every
 error. The changes are then rolled back.
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
 from quorate.common.runtime.steps import Steps
-from quorate.services.consul.store import kv, kv_rows, sessions
-from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, RowSource, State
+from quorate.services.consul.store import catalog, catalog_rows, kv, kv_rows, sessions
+from quorate.services.consul.store.catalog_rows import Check, Node, Service
+from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, RowSource, State, encode
 
 MAX_RESULTS: Final = 10_000
 MAX_RESULT_BYTES: Final = 8 << 20
@@ -22,8 +23,8 @@ MAX_RESULT_BYTES: Final = 8 << 20
 WRITE_VERBS: Final = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree"})
 
 
-class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One operation of a transaction. The verb decides which of the other fields matter."""
+class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=1):
+    """An operation on a key. The verb decides which of the other fields matter."""
 
     verb: str
     key: str
@@ -33,12 +34,38 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     session: str = ""
 
 
+class NodeOperation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=2):
+    """An operation on a node. The row's `modify_index` is the one that `cas` and `delete-cas` expect."""
+
+    verb: str
+    row: Node
+
+
+class ServiceOperation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=3):
+    """Like `NodeOperation`, for a service instance."""
+
+    verb: str
+    row: Service
+
+
+class CheckOperation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=4):
+    """Like `NodeOperation`, for a check."""
+
+    verb: str
+    row: Check
+
+
+CatalogRow: TypeAlias = Node | Service | Check
+CatalogOperation: TypeAlias = NodeOperation | ServiceOperation | CheckOperation
+AnyOperation: TypeAlias = Operation | CatalogOperation
+
+
 class Transaction(Command, frozen=True, tag=6):
     """Applies all of its operations, or none."""
 
-    operations: tuple[Operation, ...]
+    operations: tuple[AnyOperation, ...]
 
-    def sets_keys(self) -> bool:
+    def sets_rows(self) -> bool:
         """Return whether the transaction is refused while the storage quota is reached."""
         return any(operation.verb in ("set", "cas", "lock") for operation in self.operations)
 
@@ -47,8 +74,8 @@ class Outcome:
     """The result of a transaction. It has succeeded if there are no errors."""
 
     def __init__(self) -> None:
-        self.entries: list[tuple[str, kv_rows.Entry, int]] = []
-        """The key, entry and ModifyIndex of each result."""
+        self.entries: list[tuple[str, kv_rows.Entry, int] | CatalogRow] = []
+        """The results. That for a key consists of the key, its entry and its ModifyIndex."""
         self.errors: list[tuple[int, str]] = []
         """The position of each failed operation, and the reason."""
         self.size_bytes = 0
@@ -61,6 +88,13 @@ class Outcome:
         self.entries.append((key, entry, modify_index))
         return None
 
+    def charge(self, size_bytes: int) -> str | None:
+        """Count catalog rows that the transaction reads or writes, and return an error if there are too many."""
+        self.size_bytes += size_bytes
+        if self.size_bytes > MAX_RESULT_BYTES:
+            return f"the transaction is too large: its rows exceed {MAX_RESULT_BYTES} bytes"
+        return None
+
 
 def quote(text: str) -> str:
     return msgspec.json.encode(text).decode()
@@ -69,6 +103,8 @@ def quote(text: str) -> str:
 def apply_transaction(state: State, command: Transaction) -> Steps[Outcome]:
     outcome = Outcome()
     for position, operation in enumerate(command.operations):
+        if not isinstance(operation, Operation):
+            continue
         if operation.verb == "lock" and sessions.is_in_lock_delay(state, operation.key):
             outcome.errors.append((position, f"failed to lock key {quote(operation.key)} due to lock delay"))
     if outcome.errors:
@@ -82,11 +118,13 @@ def apply_transaction(state: State, command: Transaction) -> Steps[Outcome]:
     return outcome
 
 
-def _run_operations(state: State, operations: Sequence[Operation]) -> Steps[Outcome]:
+def _run_operations(state: State, operations: Sequence[AnyOperation]) -> Steps[Outcome]:
     outcome = Outcome()
     for position, operation in enumerate(operations):
         error = None
-        if operation.verb == "delete-tree":
+        if not isinstance(operation, Operation):
+            error = yield from _run_catalog_operation(state, operation, outcome)
+        elif operation.verb == "delete-tree":
             yield from kv.delete_tree(state, kv.DeleteTree(operation.key))
         elif (write := _WRITES.get(operation.verb)) is not None:
             error = write(state, operation) or _add_result(state, operation, outcome)
@@ -98,7 +136,7 @@ def _run_operations(state: State, operations: Sequence[Operation]) -> Steps[Outc
     return outcome
 
 
-def run_reads(rows: RowSource, operations: Sequence[Operation]) -> Steps[Outcome]:
+def run_reads(rows: RowSource, operations: Sequence[AnyOperation]) -> Steps[Outcome]:
     """Run operations of which none has a verb in `WRITE_VERBS`."""
     outcome = Outcome()
     for position, operation in enumerate(operations):
@@ -108,7 +146,9 @@ def run_reads(rows: RowSource, operations: Sequence[Operation]) -> Steps[Outcome
     return outcome
 
 
-def _read(rows: RowSource, operation: Operation, outcome: Outcome) -> Steps[str | None]:
+def _read(rows: RowSource, operation: AnyOperation, outcome: Outcome) -> Steps[str | None]:
+    if not isinstance(operation, Operation):
+        return _get_row(rows, operation.row, outcome)
     if operation.verb == "get-tree":
         return (yield from _get_tree(rows, operation.key, outcome))
     if (read := _READS.get(operation.verb)) is None:
@@ -214,5 +254,87 @@ _READS: Final[Mapping[str, Callable[[RowSource, Operation], str | None]]] = Mapp
     }
 )
 """These two hold the verbs for a single key. Each function returns its error, or None."""
+
+
+# --- The catalog ---------------------------------------------------------------------------------
+
+
+def find_row(source: RowSource, row: CatalogRow) -> CatalogRow | None:
+    """Return the stored row that an operation's row identifies. A node's ID takes precedence over its name."""
+    if isinstance(row, Service):
+        return catalog_rows.get_service(source, row.node, row.id)
+    if isinstance(row, Check):
+        return catalog_rows.get_check(source, row.node, row.id)
+    for _, _, key in source.scan(catalog_rows.make_key(catalog_rows.NODES_BY_ID, row.id)):
+        return catalog_rows.decode_node(catalog_rows.data_of(source, key))
+    return catalog_rows.get_node(source, row.name)
+
+
+def _describe(row: CatalogRow) -> str:
+    if isinstance(row, Node):
+        return f"node {quote(row.name)}"
+    return f"{'service' if isinstance(row, Service) else 'check'} {quote(row.id)} on node {quote(row.node)}"
+
+
+def _get_row(source: RowSource, row: CatalogRow, outcome: Outcome) -> str | None:
+    stored = find_row(source, row)
+    if stored is None or (row.id and catalog_rows.fold_case(row.id) != catalog_rows.fold_case(stored.id)):
+        return f"{_describe(row)} doesn't exist"
+    if (error := outcome.charge(len(encode(stored)))) is None:
+        outcome.entries.append(stored)
+    return error
+
+
+def _run_catalog_operation(state: State, operation: CatalogOperation, outcome: Outcome) -> Steps[str | None]:
+    """Run an operation by the rules of the catalog endpoints, which cannot change the rows of an agent."""
+    verb, row = operation.verb, operation.row
+    if verb == "get":
+        return _get_row(state, row, outcome)
+    old = find_row(state, row)
+    if verb == "cas" and row.modify_index != (0 if old is None else old.modify_index):
+        return f"failed to set {_describe(row)}, index is stale"
+    if verb == "delete-cas" and (old is None or row.modify_index != old.modify_index):
+        return f"failed to delete {_describe(row)}, index is stale"
+    if verb in ("delete", "delete-cas"):
+        return None if old is None else (yield from _delete_row(state, old))
+    if isinstance(old, Node) and old.is_agent:
+        return f"failed to set {_describe(old)}, which belongs to its agent"
+    error = outcome.charge(_copied_bytes(state, row)) or (yield from _set_row(state, row))
+    return error or _get_row(state, row, outcome)
+
+
+def _copied_bytes(state: State, row: CatalogRow) -> int:
+    """Return the size of the name and tags that writing an instance copies into its checks."""
+    if not isinstance(row, Service):
+        return 0
+    check_count = state.count(catalog_rows.make_key(catalog_rows.CHECKS_BY_SERVICE, row.node, row.id))
+    return check_count * len(encode((row.name, row.tags)))
+
+
+def _set_row(state: State, row: CatalogRow) -> Steps[str | None]:
+    if isinstance(row, Node):
+        command = catalog.Register(row)
+    elif (node := catalog_rows.get_node(state, row.node)) is None:
+        return "Missing node registration"
+    elif isinstance(row, Service):
+        command = catalog.Register(node, row, skip_node_update=True)
+    elif row.service_id and catalog_rows.get_service(state, row.node, row.service_id) is None:
+        return "Missing service registration"
+    else:
+        command = catalog.Register(node, checks=(row,), skip_node_update=True)
+    result = yield from catalog.register(state, command)
+    return result.message if isinstance(result, Failure) else None
+
+
+def _delete_row(state: State, row: CatalogRow) -> Steps[str | None]:
+    if isinstance(row, Node):
+        command = catalog.Deregister(row.name)
+    elif isinstance(row, Service):
+        command = catalog.Deregister(row.node, service_id=row.id)
+    else:
+        command = catalog.Deregister(row.node, check_id=row.id)
+    result = yield from catalog.deregister(state, command)
+    return result.message if isinstance(result, Failure) else None
+
 
 HANDLERS: Final[Handlers] = MappingProxyType({Transaction: apply_transaction})

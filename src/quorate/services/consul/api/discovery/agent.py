@@ -10,6 +10,7 @@ one other agent does, it means that one. Clients behind a load balancer can ther
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from http import HTTPStatus
@@ -44,6 +45,7 @@ from quorate.services.consul.api.discovery.permissions import (
     authorize_check,
     authorize_registration,
     may_write,
+    owner_of,
 )
 from quorate.services.consul.api.large_body import LargeBody
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
@@ -80,6 +82,24 @@ def _find_check(request: Request, check_id: str) -> Check | None:
     if check_id.lower() == NODE_MAINTENANCE_ID:  # Every agent uses this ID for itself.
         checks = [check for check in checks if _is_local(request, check)]
     return _choose(request, "check", checks)
+
+
+def _require_service(request: Request) -> Service:
+    """Return the instance whose ID ends the path."""
+    if request.tail and (service := _find_service(request, require_tail(request, "service ID"))):
+        return service
+    raise _unknown_id("service", request.tail)
+
+
+def _require_check(request: Request) -> Check:
+    """Return the check whose ID ends the path."""
+    if request.tail and (check := _find_check(request, require_tail(request, "check ID"))):
+        return check
+    raise _unknown_id("check", request.tail)
+
+
+def _unknown_id(kind: str, id_: str) -> ConsulError:
+    return ConsulError(404, f'Unknown {kind} ID "{id_}". Ensure that the {kind} ID is passed, not the {kind} name.')
 
 
 def _choose(request: Request, kind: str, candidates: list[R]) -> R | None:
@@ -149,7 +169,7 @@ async def register_check(request: Request) -> Response:
     await request.backend.sync()
     if check.service_id:
         if (service := _find_service(request, check.service_id)) is None:
-            raise ConsulError(500, f'ServiceID "{check.service_id}" does not exist')
+            raise ConsulError(404, f'ServiceID "{check.service_id}" does not exist')
         check = msgspec.structs.replace(check, node=service.node)
     await _prepare_registration(request, None, [check])
     await request.submit(catalog.AddCheck(check))
@@ -157,22 +177,18 @@ async def register_check(request: Request) -> Response:
 
 
 async def deregister_service(request: Request) -> Response:
-    if not request.tail:
-        raise ConsulError(500, "ServiceID missing")
     await request.backend.sync()
-    if service := _find_service(request, require_tail(request, "service ID")):
-        request.authorizer.require("service", service.name, "write")
-        await request.submit(catalog.RemoveService(service.node, service.id))
+    service = _require_service(request)
+    request.authorizer.require("service", service.name, "write")
+    await request.submit(catalog.RemoveService(service.node, service.id))
     return EMPTY
 
 
 async def deregister_check(request: Request) -> Response:
-    if not request.tail:
-        raise ConsulError(500, "CheckID missing")
     await request.backend.sync()
-    if check := _find_check(request, require_tail(request, "check ID")):
-        authorize_check(request, check)
-        await request.submit(catalog.RemoveCheck(check.node, check.id))
+    check = _require_check(request)
+    authorize_check(request, check)
+    await request.submit(catalog.RemoveCheck(check.node, check.id))
     return EMPTY
 
 
@@ -192,10 +208,9 @@ async def update_check(request: Request) -> Response:
 
 async def _heartbeat(request: Request, status: str, output: str) -> Response:
     await request.backend.sync()
-    check = _find_check(request, require_tail(request, "check ID")) if request.tail else None
-    if check is not None:
-        authorize_check(request, check)
-    if check is None or not check.definition.ttl_ns:
+    check = _require_check(request)
+    authorize_check(request, check)
+    if not check.definition.ttl_ns:
         raise ConsulError(500, f'CheckID "{request.tail}" does not have associated TTL')
     await request.backend.component(CheckRunner).heartbeat(check, status, output)
     return EMPTY
@@ -209,10 +224,10 @@ async def node_maintenance(request: Request) -> Response:
 
 
 async def service_maintenance(request: Request) -> Response:
-    service_id, is_enabled = require_tail(request, "service ID"), _parse_enable(request)
+    require_tail(request, "service ID")
+    is_enabled = _parse_enable(request)
     await request.backend.sync()
-    if (service := _find_service(request, service_id)) is None:
-        raise ConsulError(404, f'No service registered with ID "{service_id}"')
+    service = _require_service(request)
     request.authorizer.require("service", service.name, "write")
     check_id = SERVICE_MAINTENANCE_PREFIX + service.id
     check = Check(service.node, check_id, "Service Maintenance Mode", service_id=service.id)
@@ -249,8 +264,8 @@ def services(request: Request) -> HandlerResult:
 
     def items(listing: Listing) -> Iterator[Json | None]:
         for service in map(rows.decode_service, listing.data_under(prefix)):
-            is_listed = service.is_managed and request.authorizer.allows("service", service.name, "read")
-            yield agent_service_json(service) if is_listed else None
+            is_listed = service.is_managed and listing.acl.can_read("service", service.name)
+            yield agent_service_json(service, request.backend.settings.datacenter) if is_listed else None
 
     return _read_map(request, prefix, lambda listing: listing.respond(items(listing), "ID"))
 
@@ -259,14 +274,9 @@ def checks(request: Request) -> HandlerResult:
     prefix = rows.make_key(rows.CHECK_PREFIX, request.backend.node_name)
 
     def items(listing: Listing) -> Iterator[Json | None]:
-        allows = request.authorizer.allows
         for check in map(rows.decode_check, listing.data_under(prefix)):
-            can_read = (
-                allows("service", check.service_name, "read")
-                if check.service_id
-                else allows("node", check.node, "read")
-            )
-            yield agent_check_json(check) if check.is_managed and can_read else None
+            is_listed = check.is_managed and listing.acl.can_read(*owner_of(check))
+            yield agent_check_json(check) if is_listed else None
 
     return _read_map(request, prefix, lambda listing: listing.respond(items(listing), "CheckID"))
 
@@ -282,19 +292,21 @@ def service(request: Request) -> HandlerResult:
         if found is None:
             raise ConsulError(404, f"unknown service ID: {request.tail}")
         request.authorizer.require("service", found.name, "read")
-        item = agent_service_json(found)
+        item = agent_service_json(found, request.backend.settings.datacenter)
         content_hash = hashlib.sha256(msgspec.json.encode(item)).hexdigest()[:16]
         response = request.respond(item | {"ContentHash": content_hash})
-        return Found(_with_header(response, "X-Consul-ContentHash", content_hash), 0)
+        response = _with_header(response, "X-Consul-ContentHash", content_hash)
+        keys = [rows.service_key(node, found.id) for node in (found.node, request.backend.node_name)]
+        return Found(response, int(content_hash, 16), keys, is_hash=True)
 
-    if request.query.get("hash"):
-        raise ConsulError(400, "Blocking on a content hash is not supported; block on /v1/catalog/node instead")
-    return request.read(query, can_block=False, has_index=False)
+    text = request.query.get("hash", "")
+    seen_hash = int(text, 16) if re.fullmatch("[0-9a-f]{16}", text) else 0
+    return request.read(query, can_block=False, has_index=False, seen_hash=seen_hash)
 
 
 def health_by_id(request: Request) -> HandlerResult:
     if not request.tail:
-        raise ConsulError(500, "Bad request: Missing serviceID")
+        raise ConsulError(400, "Missing serviceID")
 
     def query(state: State) -> Found | Scan:
         found = _find_service(request, require_tail(request, "service ID"))
@@ -314,7 +326,7 @@ def health_by_id(request: Request) -> HandlerResult:
 
 def health_by_name(request: Request) -> HandlerResult:
     if not request.tail:
-        raise ConsulError(500, "Bad request: Missing service Name")
+        raise ConsulError(400, "Missing service Name")
     name, node = require_tail(request, "service name"), request.backend.node_name
 
     def build(listing: Listing) -> Steps[Response]:
@@ -345,7 +357,7 @@ def _write_health(request: Request, listing: Listing, service: Service) -> Steps
     status = MAINTENANCE if any(check.type == MAINTENANCE for check in checks) else rows.worst_status(checks)
     yield len(checks) // 8
     if not _wants_text(request):
-        item = {"AggregatedStatus": status, "Service": agent_service_json(service)}
+        item = {"AggregatedStatus": status, "Service": agent_service_json(service, request.backend.settings.datacenter)}
         yield from listing.write_item(item | {"Checks": map(agent_health_check_json, checks)})
         if listing.body.size_bytes > MAX_HEALTH_BYTES:
             raise ConsulError(500, f"the response exceeds {MAX_HEALTH_BYTES} bytes; use ?format=text or /v1/health")

@@ -1,4 +1,4 @@
-"""The endpoints under `/v1/catalog/`."""
+"""The endpoints under `/v1/catalog/`, and `/v1/operator/usage`, which counts the catalog's rows."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ import msgspec
 
 from quorate.common.runtime.steps import TURN_WORK, Steps, sort_keys
 from quorate.net.http1.messages import HandlerResult, Response
+from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.discovery.definitions import (
     CatalogCheckBody,
     Name,
     ServiceBody,
+    Weights,
     find_meta_error,
     limit_checks,
 )
@@ -28,23 +30,45 @@ from quorate.services.consul.api.discovery.listing import (
 )
 from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.api.request import Request, Route
-from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
+from quorate.services.consul.errors import ConsulError, PermissionDeniedError
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
+from quorate.services.consul.store.state import State
 from quorate.services.consul.uuids import UUID
 
 _UUID_CHARS: Final = 36
+_MESH_KINDS: Final = (
+    "api-gateway",
+    "connect-native",
+    "connect-proxy",
+    "ingress-gateway",
+    "mesh-gateway",
+    "terminating-gateway",
+)
 _TAG_BYTES: Final = 100
 """The memory of a tag in a set, without its text."""
 
 
 class CatalogServiceBody(ServiceBody):
-    """The instance in a `RegisterBody`."""
+    """The instance in a `RegisterBody` or in a transaction."""
 
     ignored_fields = ("Datacenter", "ContentHash", "CreateIndex", "ModifyIndex")
 
     service: Name = ""
+
+    def to_row(self, node: str) -> Service:
+        if not self.service and self.id:
+            raise ConsulError(500, "Must provide service name with ID")
+        if not self.service:
+            raise ConsulError(500, "failed inserting service: failed inserting service: object missing primary index")
+        if self.weights == Weights():  # The Go client cannot leave them out.
+            self.weights = None
+        service = self.to_service(node, self.service, 500)
+        if error := find_meta_error(self.meta):
+            subject = f"node {node} and serviceID {service.id}"
+            raise ConsulError(500, f"failed inserting service: Invalid Service Meta for {subject}: {error}")
+        return service
 
 
 class RegisterBody(Body):
@@ -82,13 +106,11 @@ async def register(request: Request) -> Response:
     _validate_target(request, body)
     if not body.address and not body.skip_node_update:
         raise ConsulError(500, "Must provide address if SkipNodeUpdate is not set")
-    if body.id and not UUID.fullmatch(body.id):
-        reason = "uuid string is wrong length" if len(body.id) != _UUID_CHARS else "uuid is improperly formatted"
-        raise ConsulError(500, f"Bad node ID: {reason}")
+    check_node_id(body.id)
     limit_checks(body.checks)
     command = catalog.Register(
         Node(body.node, body.address, body.id, body.tagged_addresses, body.node_meta),
-        None if body.service is None else _to_service(body.node, body.service),
+        None if body.service is None else body.service.to_row(body.node),
         tuple(check.to_check(body.node) for check in (*body.checks, body.check) if check is not None),
         body.skip_node_update,
     )
@@ -113,16 +135,10 @@ def _validate_target(request: Request, body: RegisterBody | DeregisterBody) -> N
         raise ConsulError(500, "Must provide node")
 
 
-def _to_service(node: str, body: CatalogServiceBody) -> Service:
-    if not body.service and body.id:
-        raise ConsulError(500, "Must provide service name with ID")
-    if not body.service:
-        raise ConsulError(500, "failed inserting service: failed inserting service: object missing primary index")
-    service = body.to_service(node, body.service, 500)
-    if error := find_meta_error(body.meta):
-        subject = f"node {node} and serviceID {service.id}"
-        raise ConsulError(500, f"failed inserting service: Invalid Service Meta for {subject}: {error}")
-    return service
+def check_node_id(node_id: str) -> None:
+    if node_id and not UUID.fullmatch(node_id):
+        reason = "uuid string is wrong length" if len(node_id) != _UUID_CHARS else "uuid is improperly formatted"
+        raise ConsulError(500, f"Bad node ID: {reason}")
 
 
 async def deregister(request: Request) -> Response:
@@ -138,7 +154,7 @@ async def deregister(request: Request) -> Response:
         elif not body.service_id and (check := rows.get_check(table, body.node, body.check_id)):
             authorize_check(request, check)
         else:
-            raise ConsulError(403, PERMISSION_DENIED)
+            raise PermissionDeniedError("node", body.node, "write")
     await request.submit(catalog.Deregister(body.node, body.service_id, body.check_id))
     return request.respond(True)
 
@@ -152,7 +168,7 @@ def nodes(request: Request) -> HandlerResult:
 
     def items(listing: Listing) -> Iterator[Json | None]:
         for node in map(rows.decode_node, listing.data_under(rows.NODE_PREFIX)):
-            is_listed = request.authorizer.allows("node", node.name, "read") and listing.has_node_meta(node.name)
+            is_listed = listing.acl.can_read("node", node.name) and listing.has_node_meta(node.name)
             yield node_json(node, datacenter) if is_listed else None
 
     return read_list(request, rows.NODES_INDEX_KEY, rows.NODE_PREFIX, items)
@@ -166,7 +182,7 @@ def services(request: Request) -> HandlerResult:
         body, tags = listing.body, dict[bytes, set[bytes]]()
         for service in map(rows.decode_service, listing.data_under(rows.SERVICE_PREFIX)):
             is_listed = (
-                request.authorizer.allows("service", service.name, "read")
+                listing.acl.can_read("service", service.name)
                 and listing.has_node_meta(service.node)
                 and listing.is_selected(catalog_service_json(listing.node(service.node), service, datacenter))
             )
@@ -212,11 +228,11 @@ def _read_node(request: Request, *, as_map: bool) -> HandlerResult:
     prefix = rows.make_key(rows.SERVICE_PREFIX, name)
 
     def build(listing: Listing) -> Steps[Any]:
-        node, allows = rows.get_node(listing.source, name), request.authorizer.allows
-        if node is None or not allows("node", node.name, "read"):
+        node, can_read = rows.get_node(listing.source, name), listing.acl.can_read
+        if node is None or not can_read("node", node.name):
             return None if as_map else {"Node": None, "Services": None}
         items = (
-            service_json(service) if allows("service", service.name, "read") else None
+            service_json(service) if can_read("service", service.name) else None
             for service in map(rows.decode_service, listing.data_under(prefix))
         )
         listing.body.begin(b'{"Node":%b,"Services":' % msgspec.json.encode(node_json(node, datacenter)))
@@ -227,7 +243,36 @@ def _read_node(request: Request, *, as_map: bool) -> HandlerResult:
     return request.read(lambda state: find(request, state, rows.node_index_key(name), prefix, build))
 
 
+def usage(request: Request) -> HandlerResult:
+    index_keys = rows.NODES_INDEX_KEY, rows.SERVICES_INDEX_KEY
+
+    def query(state: State) -> Scan:
+        request.authorizer.require("operator", "", "read")
+        index, instance_count = max(map(state.index_of, index_keys)), state.count(rows.SERVICE_PREFIX)
+        server_count = state.count(rows.make_key(rows.SERVICES_BY_NAME, rows.CONSUL_SERVICE))
+        counts = {
+            "Nodes": state.count(rows.NODE_PREFIX),
+            "ServiceInstances": instance_count,
+            "BillableServiceInstances": instance_count - server_count,
+            "ConnectServiceInstances": dict.fromkeys(_MESH_KINDS, 0),
+        }
+
+        def build(view: View) -> Steps[Found]:
+            name_count, last_name = 0, b""
+            for key, _, _ in view.scan(rows.SERVICES_BY_NAME):
+                name = key.partition(b"\0")[0]
+                name_count, last_name = name_count + (name != last_name), name
+                yield 1
+            by_datacenter = {request.backend.settings.datacenter: counts | {"Services": name_count}}
+            return Found({"Usage": by_datacenter} | request.query_metadata(index), index)
+
+        return Scan(index_keys, build, (rows.SERVICES_BY_NAME,))
+
+    return request.read(query)
+
+
 ROUTES: Final = (
+    Route("GET", "/v1/operator/usage", usage),
     Route("PUT", "/v1/catalog/register", register),
     Route("PUT", "/v1/catalog/deregister", deregister),
     Route("GET", "/v1/catalog/datacenters", datacenters),

@@ -266,7 +266,8 @@ class ServiceBody(Body):
     connect: ConnectBody | None = None
 
     def to_service(self, node: str, name: str, error_status: int) -> Service:
-        if self.kind or (self.connect and (self.connect.native or self.connect.sidecar_service is not None)):
+        uses_connect = self.connect and (self.connect.native or self.connect.sidecar_service is not None)
+        if self.kind not in ("", "typical") or uses_connect:
             raise ConsulError(400, "Invalid service: the service mesh (Kind, Connect) is not supported")
         if self.address in _ANY_ADDRESSES:
             raise ConsulError(error_status, "Invalid service address")

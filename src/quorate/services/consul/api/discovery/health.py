@@ -10,7 +10,6 @@ from quorate.net.http1.messages import HandlerResult
 from quorate.services.consul.api.discovery.json_forms import Json, check_json, node_json, service_json
 from quorate.services.consul.api.discovery.listing import (
     Listing,
-    can_read_check,
     parse_bool,
     read_instances,
     read_list,
@@ -53,9 +52,8 @@ def service_checks(request: Request) -> HandlerResult:
 
     def items(listing: Listing) -> Iterator[Json | None]:
         for service in rows.scan_services(listing.source, name):
-            if listing.has_node_meta(service.node):
-                for check in rows.scan_checks(listing.source, service.node, service.id):
-                    yield check_json(check) if can_read_check(request, check) else None
+            for check in rows.scan_checks(listing.source, service.node, service.id):
+                yield check_json(check) if listing.can_read_check(check) and listing.has_node_meta(check.node) else None
             yield None
 
     return read_instances(request, rows.health_index_key(name), name, items)
@@ -73,7 +71,7 @@ def checks_in_state(request: Request) -> HandlerResult:
 def _read_checks(request: Request, prefix: bytes, index_key: bytes, status: str) -> HandlerResult:
     def items(listing: Listing) -> Iterator[Json | None]:
         for check in map(rows.decode_check, listing.data_under(prefix)):
-            is_listed = status in ("any", check.status) and can_read_check(request, check)
+            is_listed = status in ("any", check.status) and listing.can_read_check(check)
             yield check_json(check) if is_listed and listing.has_node_meta(check.node) else None
 
     return read_list(request, index_key, prefix, items)

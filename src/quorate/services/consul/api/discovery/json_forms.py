@@ -26,8 +26,12 @@ def node_json(node: Node, datacenter: str) -> Json:
     }
 
 
-def agent_service_json(service: Service) -> Json:
+def agent_service_json(service: Service, datacenter: str) -> Json:
     """Return an instance as the /v1/agent endpoints show it."""
+    return _common_service_json(service) | {"Datacenter": datacenter}
+
+
+def _common_service_json(service: Service) -> Json:
     result: Json = {
         "ID": service.id,
         "Service": service.name,
@@ -45,10 +49,11 @@ def agent_service_json(service: Service) -> Json:
 
 def service_json(service: Service) -> Json:
     """Return an instance as it appears next to its node, in /v1/health/service and /v1/catalog/node."""
-    return agent_service_json(service) | {
+    return _common_service_json(service) | {
         "Meta": service.meta,
         "Proxy": _proxy_json(),
         "Connect": {},
+        "PeerName": "",
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
     }
@@ -71,6 +76,7 @@ def catalog_service_json(node: Node, service: Service, datacenter: str) -> Json:
         "ServiceWeights": _weights_json(service),
         "ServiceMeta": service.meta or {},
         "ServicePort": service.port,
+        "ServiceSocketPath": "",
         "ServiceEnableTagOverride": service.enable_tag_override,
         "ServiceProxy": _proxy_json(),
         "ServiceConnect": {},
@@ -83,6 +89,7 @@ def catalog_service_json(node: Node, service: Service, datacenter: str) -> Json:
 
 
 def check_json(check: Check) -> Json:
+    interval_ns, timeout_ns = check.definition.interval_ns, check.definition.timeout_ns
     return {
         "Node": check.node,
         "CheckID": check.id,
@@ -94,6 +101,9 @@ def check_json(check: Check) -> Json:
         "ServiceName": check.service_name,
         "ServiceTags": check.service_tags,
         "Type": check.type,
+        "Interval": format_duration(interval_ns) if interval_ns and check.is_managed else "",
+        "Timeout": format_duration(timeout_ns) if timeout_ns and check.is_managed else "",
+        "ExposedPort": 0,
         # An agent does not publish its definitions, whose URLs and headers may contain credentials.
         "Definition": {} if check.is_managed else _definition_json(check.definition),
         "CreateIndex": check.create_index,
@@ -110,11 +120,13 @@ def agent_health_check_json(check: Check) -> Json:
     """Return a check for /v1/agent/health, where Consul shows an empty type and definition."""
     definition = {
         **dict.fromkeys(("Interval", "Timeout", "DeregisterCriticalServiceAfter"), "0s"),
-        **dict.fromkeys(("HTTP", "Method", "Body", "TCP"), ""),
+        **dict.fromkeys(("HTTP", "Method", "Body", "TLSServerName", "TCP", "UDP", "GRPC", "OSService"), ""),
         "Header": None,
-        "TLSSkipVerify": False,
+        **dict.fromkeys(("TLSSkipVerify", "TCPUseTLS", "GRPCUseTLS"), False),
     }
-    return agent_check_json(check) | {"Type": "", "Definition": definition}
+    result = agent_check_json(check) | {"Type": "", "Definition": definition}
+    del result["Interval"], result["Timeout"]
+    return result
 
 
 def _weights_json(service: Service) -> Json:
@@ -122,7 +134,7 @@ def _weights_json(service: Service) -> Json:
 
 
 def _proxy_json() -> Json:
-    return {"MeshGateway": {}, "Expose": {}}
+    return {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
 def _tagged_addresses_json(addresses: dict[str, tuple[str, int]]) -> Json:

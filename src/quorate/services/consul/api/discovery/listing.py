@@ -14,8 +14,9 @@ from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.discovery.response_cache import CacheKey, ResponseCache
 from quorate.services.consul.api.large_body import BodyWriter
 from quorate.services.consul.api.request import SMALL_INPUT_BYTES, Request
+from quorate.services.consul.authorizer import ResultFilter
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, Schema, compile_filter
+from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, compile_filter
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
 from quorate.services.consul.store.state import RowSource, State
@@ -40,9 +41,11 @@ def find(
 
     def steps(source: RowSource) -> Steps[Found]:
         # The caller's token has been checked by now, and a parked query does not hold its regular expressions.
-        matches = _compile(expression, SCHEMAS[request.route_path]) if expression else None
+        matches = request_filter(request)
         with request.body_writer("use a filter") as body:
-            return Found((yield from build(Listing(request, source, matches, body))), index, (index_key,))
+            listing = Listing(request, source, matches, body)
+            value = yield from build(listing)
+        return Found(value, index, (index_key,), is_filtered=listing.acl.is_filtered)
 
     is_short = (
         not expression and len(request.http.query) <= SMALL_INPUT_BYTES and state.count(prefix) <= MAX_INLINE_ITEMS
@@ -63,14 +66,14 @@ def read_instances(request: Request, index_key: bytes, name: str, items: Callabl
         index = rows.result_index(state.table, index_key)
         # A restore brings back lower indexes, but raises `min_index`.
         indexes = (index, state.min_index, *map(state.index_of, request.credential_keys()))
-        if (body := cache.get(key, indexes)) is not None:
-            return Found(body, index, (index_key,))
+        if (found := cache.get(key, indexes)) is not None:
+            return found
 
         def build(listing: Listing) -> Steps[Any]:
             body = yield from listing.respond(items(listing))
             # A client without permissions gets empty lists, which must not evict the responses of others.
             if isinstance(body, msgspec.Raw) and len(body) > len(b"[]"):
-                cache.put(key, indexes, body)
+                cache.put(key, indexes, Found(body, index, (index_key,), is_filtered=listing.acl.is_filtered))
             return body
 
         return find(request, state, index_key, rows.make_key(rows.SERVICES_BY_NAME, name), build)
@@ -78,11 +81,22 @@ def read_instances(request: Request, index_key: bytes, name: str, items: Callabl
     return request.read(query)
 
 
-def _compile(expression: str, schema: Schema) -> Predicate:
+def request_filter(request: Request) -> Predicate | None:
+    """Return the predicate of the `filter` parameter, if there is one. Errors of both are `ConsulError`."""
+    if not (expression := request.query.get("filter")):
+        return None
     try:
-        return compile_filter(expression, schema)
+        predicate = compile_filter(expression, SCHEMAS[request.route_path])
     except FilterError as error:
         raise ConsulError(500, f"Failed to create boolean expression evaluator: {error}") from None
+
+    def matches(item: Any) -> bool:
+        try:
+            return predicate(item)
+        except FilterError as error:
+            raise ConsulError(500, f"Failed to evaluate the filter: {error}") from None
+
+    return matches
 
 
 class Listing:
@@ -95,6 +109,7 @@ class Listing:
     def __init__(self, request: Request, source: RowSource, matches: Predicate | None, body: BodyWriter) -> None:
         self.source: Final = source
         self.body: Final = body
+        self.acl: Final = ResultFilter(request.authorizer)
         self._request = request
         self._matches = matches
         self._node_meta = dict(pair.partition(":")[::2] for pair in request.values("node-meta"))
@@ -117,11 +132,15 @@ class Listing:
 
     def visible_services(self, name: str) -> Iterator[Service | None]:
         """Yield a service's instances, and None for each that the ACLs, `tag` or `node-meta` exclude."""
-        tags, allows = set(map(rows.fold_case, self._request.values("tag"))), self._request.authorizer.allows
+        tags, can_read = set(map(rows.fold_case, self._request.values("tag"))), self.acl.can_read
         for service in rows.scan_services(self.source, name):
-            is_allowed = allows("service", service.name, "read") and allows("node", service.node, "read")
+            is_allowed = can_read("service", service.name) and can_read("node", service.node)
             is_listed = is_allowed and self.has_node_meta(service.node) and rows.has_tags(service, tags)
             yield service if is_listed else None
+
+    def can_read_check(self, check: Check) -> bool:
+        can_read = self.acl.can_read
+        return can_read("node", check.node) and (not check.service_id or can_read("service", check.service_name))
 
     def checks(self, service: Service) -> Steps[tuple[list[Check], list[Check]]]:
         """Return the checks of an instance's node, and its own."""
@@ -140,10 +159,7 @@ class Listing:
 
     def is_selected(self, item: Json) -> bool:
         """Return whether an item matches the `filter` parameter."""
-        try:
-            return self._matches is None or self._matches(item)
-        except FilterError as error:
-            raise ConsulError(500, f"Failed to evaluate the filter: {error}") from None
+        return self._matches is None or self._matches(item)
 
     def write(self, items: Items, key: str = "") -> Steps[None]:
         """Write the selected items as a list or, if a field is given as `key`, as a map."""
@@ -180,13 +196,6 @@ def require_tail(request: Request, subject: str) -> str:
     if "\0" in request.tail:
         raise ConsulError(400, f"Invalid {subject}: it contains a NUL character")
     return request.tail
-
-
-def can_read_check(request: Request, check: Check) -> bool:
-    allows = request.authorizer.allows
-    return allows("node", check.node, "read") and (
-        not check.service_id or allows("service", check.service_name, "read")
-    )
 
 
 def parse_bool(text: str) -> bool | None:

@@ -10,26 +10,29 @@ from collections.abc import Iterable
 from typing import Final
 
 from quorate.services.consul.api.request import Request
+from quorate.services.consul.authorizer import Resource
 from quorate.services.consul.store import catalog_rows as rows
-from quorate.services.consul.store.catalog_rows import Check, Service
+from quorate.services.consul.store.catalog_rows import Check, Node, Service
 
 NODE_MAINTENANCE_ID: Final = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX: Final = "_service_maintenance:"
 
 
+def owner_of(row: Node | Service | Check) -> tuple[Resource, str]:
+    """Return the resource and the name whose ACL rule covers a stored row."""
+    if isinstance(row, Check):
+        return ("service", row.service_name) if row.service_id else ("node", row.node)
+    return "node" if isinstance(row, Node) else "service", row.name
+
+
 def may_write(request: Request, row: Service | Check) -> bool:
     """Return whether the caller may change a stored instance or check."""
-    name = row.name if isinstance(row, Service) else row.service_name
-    allows = request.authorizer.allows
-    return allows("service", name, "write") if name else allows("node", row.node, "write")
+    return request.authorizer.allows(*owner_of(row), "write")
 
 
 def authorize_check(request: Request, check: Check) -> None:
     """Require write access to the service of a stored check, or to its node if it has none."""
-    if check.service_id:
-        request.authorizer.require("service", check.service_name, "write")
-    else:
-        request.authorizer.require("node", check.node, "write")
+    request.authorizer.require(*owner_of(check), "write")
 
 
 async def authorize_registration(request: Request, service: Service | None, checks: Iterable[Check]) -> None:

@@ -11,9 +11,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-import msgspec
-
 from quorate.common.runtime.memory import CACHE
+from quorate.services.consul.api.blocking import Found
 from quorate.services.consul.backend import Backend, Component
 
 ENTRY_OVERHEAD_BYTES: Final = 600
@@ -29,7 +28,7 @@ class CacheKey(NamedTuple):
 
 class _Entry(NamedTuple):
     indexes: Sequence[int]
-    body: msgspec.Raw
+    found: Found
     size_bytes: int
 
 
@@ -41,20 +40,20 @@ class ResponseCache(Component):
         self._budget = backend.config.memory.for_use(CACHE)
         self._entries: OrderedDict[CacheKey, _Entry] = OrderedDict()
 
-    def get(self, key: CacheKey, indexes: Sequence[int]) -> msgspec.Raw | None:
-        """Return the body that was stored with the same key and indexes, if there is one."""
+    def get(self, key: CacheKey, indexes: Sequence[int]) -> Found | None:
+        """Return the result that was stored with the same key and indexes, if there is one."""
         entry = self._entries.get(key)
         if entry is None or entry.indexes != indexes:
             return None
         self._entries.move_to_end(key)
-        return entry.body
+        return entry.found
 
-    def put(self, key: CacheKey, indexes: Sequence[int], body: msgspec.Raw) -> None:
-        """Store a body. At least one of `indexes` must change whenever the response to the same request would."""
+    def put(self, key: CacheKey, indexes: Sequence[int], found: Found) -> None:
+        """Store an encoded result. One of `indexes` must change whenever the response to the same request would."""
         if key in self._entries:
             self._remove(key)
-        size_bytes = ENTRY_OVERHEAD_BYTES + sum(map(sys.getsizeof, key)) + len(body)
-        self._entries[key] = _Entry(indexes, body, size_bytes)
+        size_bytes = ENTRY_OVERHEAD_BYTES + sum(map(sys.getsizeof, key)) + len(found.value)
+        self._entries[key] = _Entry(indexes, found, size_bytes)
         self._budget.charge(size_bytes)
         while self._budget.is_exceeded:
             self._remove(next(iter(self._entries)))
