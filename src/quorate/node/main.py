@@ -13,6 +13,7 @@ import time
 from functools import partial
 from typing import NoReturn
 
+from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.log_config import configure_logging
 from quorate.net.server.connection_budget import ConnectionBudget
@@ -65,20 +66,10 @@ def run_node(config: NodeConfig) -> int:
     # "How to sync").
     sys.setswitchinterval(0.0005)
     try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        with asyncio.Runner(loop_factory=loop_factory()) as runner:
             return runner.run(_run(config))
     except KeyboardInterrupt:
         return EXIT_OK
-
-
-def _loop_factory() -> type[asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:
-        _log.info("uvloop is not installed: using the slower standard event loop")
-        return None
-    loop_type: type[asyncio.AbstractEventLoop] = uvloop.Loop
-    return loop_type
 
 
 async def _run(config: NodeConfig) -> int:

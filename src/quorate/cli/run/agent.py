@@ -41,7 +41,11 @@ _PATH = click.Path(path_type=Path)
     help="The Consul API of one or more servers, by default on port 8500.  [default: retry_join in the files]",
 )
 @click.option(
-    "--config-dir", type=_PATH, metavar="DIR", multiple=True, help="Directory with .hcl and .json files. Can be repeated."
+    "--config-dir",
+    type=_PATH,
+    metavar="DIR",
+    multiple=True,
+    help="Directory with .hcl and .json files. Can be repeated.",
 )
 @click.option(
     "--config-file", type=_PATH, metavar="FILE", multiple=True, help="File to read after those. Can be repeated."

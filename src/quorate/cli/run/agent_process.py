@@ -12,8 +12,8 @@ from contextlib import closing
 from pathlib import Path
 
 from quorate.cli.common.errors import EXIT_CORRUPT_DATA, EXIT_FAILURE, EXIT_INVALID_CONFIG
+from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.format_version import UnknownFormatError
-from quorate.common.runtime.interpreter import loop_factory
 from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.node.host.fd_limit import PREFERRED_FD_LIMIT, raise_fd_limit

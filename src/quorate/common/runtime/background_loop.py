@@ -1,4 +1,4 @@
-"""Creates the event loops that Quorate's blocking APIs run in background threads, with support for gevent.
+"""Creates event loops, including those that the blocking APIs run in background threads with support for gevent.
 
 After `gevent.monkey.patch_all()`, a `threading.Thread` is a greenlet in the caller's operating system thread.  That
 breaks two assumptions of a background loop:
@@ -20,6 +20,15 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple
+
+
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """Return uvloop's faster event loop, or None on the platforms that do not have it."""
+    try:
+        import uvloop
+    except ImportError:
+        return None
+    return uvloop.new_event_loop
 
 
 def new_background_loop(

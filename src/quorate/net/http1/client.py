@@ -239,7 +239,9 @@ class HttpConnection:
         self.writer.write(body)
         return rest or await self._read()
 
-    async def _read_response(self, parser: h11.Connection, on_data: Callable[[bytes], object] | None, pause_bytes: int | None) -> ClientResponse:
+    async def _read_response(
+        self, parser: h11.Connection, on_data: Callable[[bytes], object] | None, pause_bytes: int | None
+    ) -> ClientResponse:
         status, headers, body = 0, {}, bytearray()
         while True:
             try:

@@ -22,6 +22,7 @@ import traceback
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
+from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.protocol.messages import FromWorker, ToWorker
@@ -62,7 +63,7 @@ def main() -> None:
         with open(stdout_fd, "wb") as output:
             output.write(code.catalogue.schema.encode())
         _exit_now(0)
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         try:
             marker = ProgressMarker(marker_fd)
             runner.run(
@@ -88,15 +89,6 @@ def _exit_on_disconnect(socket_fd: int) -> None:
     poller.register(socket_fd, 0)  # poll reports a hang-up even with an empty event mask
     poller.poll()
     os.killpg(0, signal.SIGKILL)
-
-
-def _loop_factory() -> type[asyncio.AbstractEventLoop] | None:
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    loop_type: type[asyncio.AbstractEventLoop] = uvloop.Loop
-    return loop_type
 
 
 class WorkerSystem(Protocol):

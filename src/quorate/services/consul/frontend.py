@@ -21,7 +21,7 @@ from quorate.services.consul.api.discovery.response_cache import ResponseCache
 from quorate.services.consul.api.kv import TombstoneCollector
 from quorate.services.consul.api.operator import LeaderTransfer
 from quorate.services.consul.api.routes import Router
-from quorate.services.consul.backend import Backend, Component, PendingWrite
+from quorate.services.consul.backend import Backend, PendingWrite
 from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns.service import DnsListener, DnsService
@@ -143,6 +143,7 @@ class ConsulFrontend(ComponentHost):
             connections=config.connections,
             max_body_bytes_by_path={snapshot.PATH: snapshot.MAX_ARCHIVE_BYTES},
             authorize_upload=self.router.authorize_upload,
+            response_headers=access_control.response_headers,
             find_operation=self.router.find_operation,
         )
         self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)

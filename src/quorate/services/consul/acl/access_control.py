@@ -35,6 +35,14 @@ class TokenResolver(Component):
 
     mode = Mode.DISABLED
 
+    @property
+    def default_policy(self) -> str:
+        return "deny" if self.mode is Mode.DENY else "allow"
+
+    def response_headers(self, request: object) -> tuple[tuple[str, str], ...]:
+        """Return the header that Consul adds to every response."""
+        return (("X-Consul-Default-ACL-Policy", self.default_policy),)
+
     def resolve(self, secret: str) -> Authorizer:
         return ALLOW_ALL
 
@@ -81,7 +89,7 @@ class AccessControl(TokenResolver):
         token = self.find_token(secret)
         if token is None:
             raise ConsulError(403, NOT_FOUND)
-        links = token.policies, token.roles, token.services, token.nodes
+        links = token.links
         authorizer = self._authorizers.get(links)
         if authorizer is None:
             if self._cached_rules > MAX_CACHED_RULES:
@@ -113,7 +121,7 @@ class AccessControl(TokenResolver):
     def is_powerless(self, secret: str) -> bool:
         """Return whether a secret is valid but permits nothing, like the anonymous token by default."""
         token = self.find_token(secret) if self.mode is Mode.DENY else None
-        return token is not None and not (token.policies or token.roles or token.services or token.nodes)
+        return token is not None and not any(token.links)
 
     def dns_authorizer(self) -> Authorizer:
         """Return the permissions of DNS queries. An unknown token allows nothing."""

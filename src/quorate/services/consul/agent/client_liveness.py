@@ -37,6 +37,9 @@ class ClientLiveness(Component):
         self._is_refreshing = False
         self._is_open = False
 
+    def __len__(self) -> int:
+        return len(self._agents)
+
     def agents(self) -> list[Agent]:
         """Return the client agents in the catalog, ordered by name."""
         return [self._agents[key] for key in sorted(self._agents)]

@@ -41,10 +41,11 @@ _HEALTH_KEY: Final = rows.health_index_key(rows.CONSUL_SERVICE)
 
 
 class Agent(NamedTuple):
-    """A Quorate node in the catalog, with its `consul` service and the status of its serfHealth check."""
+    """A server or client agent in the catalog, with the status of its serfHealth check."""
 
     node: rows.Node
-    service: rows.Service
+    port: int
+    """The peer port of a server, or 0 for a client agent."""
     is_alive: bool
 
 
@@ -87,16 +88,17 @@ class Liveness(Component):
             self._repair.cancel()
 
     def agents(self) -> list[Agent]:
-        """Return the agents in the catalog, ordered by name. The store must be readable."""
+        """Return the servers' agents, ordered by name. The store must be readable."""
         return self._read_agents(self._agents)
 
     def _read_agents(self, names: Iterable[str]) -> list[Agent]:
         table, agents = self.backend.store.table, []
         for name in sorted(names):
             node = rows.get_node(table, name)
-            if node is not None and node.is_agent and (service := rows.get_service(table, name, rows.CONSUL_SERVICE)):
-                health = rows.get_check(table, name, rows.SERF_CHECK_ID)
-                agents.append(Agent(node, service, health is not None and health.status == rows.PASSING))
+            if node is None or not node.is_agent or node.is_client:
+                continue
+            if service := rows.get_service(table, name, rows.CONSUL_SERVICE):
+                agents.append(Agent(node, service.port, rows.is_alive(table, name)))
         return agents
 
     def on_restored(self) -> None:
@@ -170,10 +172,8 @@ class Liveness(Component):
         can_update = self._owner != SHARED_OWNER or self._is_leader()
         if node is not None and is_alive and (not can_update or (node.id, node.address) == (id_, host)):
             return None
-        family = "ipv6" if ":" in host else "ipv4"
-        addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), host)
         return RegisterAgent(
-            rows.Node(name, host, id_, addresses, {"consul-network-segment": ""}, is_agent=True),
+            agent_node(name, host, id_),
             rows.Service(name, rows.CONSUL_SERVICE, rows.CONSUL_SERVICE, port=port),
         )
 
@@ -206,6 +206,13 @@ class Liveness(Component):
 
     def _is_leader(self) -> bool:
         return self.backend.group.leadership.leader == self.backend.group.node_id
+
+
+def agent_node(name: str, host: str, id_: str, meta: dict[str, str] | None = None) -> rows.Node:
+    """Return an agent's node, with the tagged addresses and the metadata that Consul adds."""
+    family = "ipv6" if ":" in host else "ipv4"
+    addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), host)
+    return rows.Node(name, host, id_, addresses, {"consul-network-segment": "", **(meta or {})}, is_agent=True)
 
 
 def agent_id(cluster_id: str, member: NodeId) -> str:

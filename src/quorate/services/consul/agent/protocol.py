@@ -100,7 +100,7 @@ def summarize_service(service: Service) -> RowSummary:
 
 def summarize_check(check: Check) -> RowSummary:
     content = check.id, check.name, check.status, check.output, check.notes, check.service_id, check.type
-    return RowSummary(check.id, _digest(content))
+    return RowSummary(check.id, _digest((content, check.interval, check.timeout)))
 
 
 def _digest(content: object) -> str:

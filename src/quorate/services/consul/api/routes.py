@@ -107,7 +107,9 @@ def _parsing_work(http: messages.Request) -> int:
 class Router:
     """Passes each HTTP request to its handler, and turns errors into responses."""
 
-    def __init__(self, backend: Backend, routes: Sequence[Route] = ROUTES, request_type: type[Request] = Request) -> None:
+    def __init__(
+        self, backend: Backend, routes: Sequence[Route] = ROUTES, request_type: type[Request] = Request
+    ) -> None:
         self._request_type = request_type
         self.request_count = 0
         self._backend = backend
@@ -128,7 +130,7 @@ class Router:
         """Return the metrics of a request's route. Blocking queries and snapshots count as long-running."""
         if http is None or (prefix := self._match(http.path)) is None:
             return self._other_operation
-        waits = "index=" in http.query or prefix == snapshot.PATH
+        waits = "index=" in http.query or "hash=" in http.query or prefix == snapshot.PATH
         return self._operations.get((http.method, prefix, waits), self._other_operation)
 
     def handle(self, http: messages.Request) -> HandlerResult:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from random import Random
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -30,7 +30,7 @@ from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.body import Body
 from quorate.services.consul.api.discovery import agent as agent_api
 from quorate.services.consul.api.discovery import members
-from quorate.services.consul.api.request import EMPTY, MAX_WAIT_S, Request, Route
+from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.client_agent.anti_entropy import AntiEntropy
 from quorate.services.consul.client_agent.config import AgentConfig, AgentConfigError
@@ -223,6 +223,7 @@ class ClientAgent:
         return [
             *agent_api.ROUTES,
             Route("GET", "/v1/agent/self", self._describe_self),
+            Route("GET", "/v1/agent/version", members.describe_version),
             Route("GET", "/v1/agent/monitor", process.monitor),
             Route("PUT", "/v1/agent/reload", self._handle_reload),
             Route("PUT", "/v1/agent/leave", self._handle_leave),
@@ -231,17 +232,16 @@ class ClientAgent:
 
     def _describe_self(self, request: Request) -> Response:
         request.authorizer.require("agent", self._backend.node_name, "read")
-        stats = {
-            "agent": {
-                "services": str(len(self._state.services())),
-                "checks": str(len(self._state.checks())),
-                "registered": str(self._anti_entropy.is_registered).lower(),
-                "sync_error": self._anti_entropy.problem,
-            },
-            "consul": {"server": "false", "known_servers": str(len(self._servers))},
-        }
         node = msgspec.structs.replace(self._state.node, is_client=True)
-        return request.respond(members.self_json(request, Agent(node, 0, is_alive=True), stats))
+        result = members.self_json(self._backend, Agent(node, 0, is_alive=True))
+        result["Stats"]["consul"]["known_servers"] = str(len(self._servers))
+        result["Stats"]["agent"] = {
+            "services": str(len(self._state.services())),
+            "checks": str(len(self._state.checks())),
+            "registered": str(self._anti_entropy.is_registered).lower(),
+            "sync_error": self._anti_entropy.problem,
+        }
+        return request.respond(result)
 
     async def _handle_reload(self, request: Request) -> Response:
         request.authorizer.require("agent", self._backend.node_name, "write")

@@ -15,19 +15,24 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
 from quorate.common.runtime.log_throttle import LogLimiter
-from quorate.net.http1.client import ClientResponse
 from quorate.services.consul.agent import protocol
 from quorate.services.consul.agent.protocol import NodeSummary, RowSummary
 from quorate.services.consul.api.discovery.definitions import MAX_CHECKS
 from quorate.services.consul.api.discovery.json_forms import Json, agent_service_json
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.client_agent.local_state import LocalState
-from quorate.services.consul.client_agent.servers import REQUEST_TIMEOUT_S, Call, ServerPool, decode_response, token_header
+from quorate.services.consul.client_agent.servers import (
+    REQUEST_TIMEOUT_S,
+    Call,
+    ServerPool,
+    decode_response,
+    token_header,
+)
 from quorate.services.consul.client_agent.tokens import AgentTokens
 from quorate.services.consul.errors import ConsulError, ServerError
 from quorate.services.consul.store.catalog import VERSION_MISMATCH
@@ -135,7 +140,9 @@ class AntiEntropy(Component):
 
     async def _send_heartbeat(self) -> None:
         identity = protocol.identity_of(self._state.node).encode()
-        call = self._call("PUT", protocol.HEARTBEAT_PATH)._replace(body=identity, timeout_s=protocol.HEARTBEAT_TIMEOUT_S)
+        call = self._call("PUT", protocol.HEARTBEAT_PATH)._replace(
+            body=identity, timeout_s=protocol.HEARTBEAT_TIMEOUT_S
+        )
         response = decode_response(await self._servers.heartbeat(call), protocol.HeartbeatResponse)
         if not self._is_connected:
             _log.info("the servers respond again")
@@ -216,7 +223,7 @@ class AntiEntropy(Component):
             included = sorted(included, key=lambda check: check.status != CRITICAL)[:MAX_CHECKS]
             included_ids = {check.id for check in included}
             checks = [check for check in checks if check.id not in included_ids]
-            fields = agent_service_json(service) | {"Meta": service.meta}
+            fields = agent_service_json(service, self.backend.settings.datacenter) | {"Meta": service.meta}
             body = {"Token": token, "Service": fields, "Checks": list(map(_check_json, included))}
             yield _Update(f"service {service.id}", body, list(map(self._check_update, included)) if stored else ())
         yield from map(self._check_update, checks)
@@ -275,4 +282,6 @@ def _check_json(check: Check) -> Json:
         "Notes": check.notes,
         "ServiceID": check.service_id,
         "Type": check.type,
+        "Interval": check.interval,
+        "Timeout": check.timeout,
     }

@@ -157,9 +157,13 @@ def _collect_registrations(settings: AgentSettings, by_file: dict[str, AgentSett
             if failure := check_reserved_ids("", (row,)) if isinstance(row, Check) else check_reserved_ids(row.id, ()):
                 raise ValueError(failure.message)
             if isinstance(row, Check) and row.service_id and rows.service_key(row.node, row.service_id) not in found:
-                raise ValueError(f"the check {row.id!r} belongs to the service {row.service_id!r}, which no file defines")
+                raise ValueError(
+                    f"the check {row.id!r} belongs to the service {row.service_id!r}, which no file defines"
+                )
             if isinstance(row, Check) and row.type == "script" and not settings.enable_local_script_checks:
-                raise ValueError(f"the check {row.id!r} runs a script; set enable_local_script_checks = true to allow it")
+                raise ValueError(
+                    f"the check {row.id!r} runs a script; set enable_local_script_checks = true to allow it"
+                )
     return sorted(found.values(), key=lambda registration: isinstance(registration.row, Check))
 
 

@@ -32,7 +32,9 @@ _SYNONYMS: Final = MappingProxyType({"service": "services", "check": "checks", "
 def parse(text: str, *, is_json: bool) -> Members:
     """Return the members of a document. Raises `ValueError`."""
     try:
-        document = json.loads(text, object_pairs_hook=tuple) if is_json else _from_hcl(run_to_completion(hcl.parse(text)))
+        document = (
+            json.loads(text, object_pairs_hook=tuple) if is_json else _from_hcl(run_to_completion(hcl.parse(text)))
+        )
     except RecursionError:
         raise ValueError("objects and lists are nested too deeply") from None
     if not isinstance(document, tuple):

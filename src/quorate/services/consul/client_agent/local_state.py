@@ -8,7 +8,7 @@ after a reboot, an instance must not receive traffic before it has been checked.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from quorate.net.http1 import messages
-from quorate.net.http1.messages import AnyResponse
+from quorate.net.http1.messages import AnyResponse, Response
 from quorate.services.api import Cost
 from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
-from quorate.services.consul.api.request import Request, Route, parse_wait_s
+from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.api.routes import Router, check_origin, check_path
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.client_agent.anti_entropy import AntiEntropy
@@ -89,7 +88,10 @@ class AgentRouter:
         request.check_body_size()
         await self._tokens.prepare(request.token)
         result = self._local_router.handle(request.http)
-        return await result if isinstance(result, Awaitable) else result
+        response = await result if isinstance(result, Awaitable) else result
+        if isinstance(response, Response):
+            return replace(response, headers=response.headers + self._tokens.response_headers(request.http))
+        return response
 
     async def _forward(self, request: _LocalRequest) -> AnyResponse:
         http = request.http

@@ -22,8 +22,8 @@ import msgspec
 from quorate.net.http1.client import CONNECT_TIMEOUT_S, ClientResponse, HttpClient, HttpConnection
 from quorate.net.http1.messages import AnyResponse, Response, StreamingResponse
 from quorate.services.consul.agent.protocol import AGENT_HEADER
-from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 from quorate.services.consul.api.request import parse_query, parse_wait_s
+from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 
 T = TypeVar("T")
 

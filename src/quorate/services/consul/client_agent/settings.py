@@ -213,7 +213,9 @@ class AgentSettings(TlsFiles, frozen=True):
     def tls_files(self, specific: TlsFiles) -> TlsFiles:
         """Complete `tls.https` or `tls.internal_rpc` with the defaults."""
         blocks, names = (self, self.tls.defaults, specific), TlsFiles.__struct_fields__
-        return TlsFiles(**{name: value for each in blocks for name in names if (value := getattr(each, name)) is not None})
+        return TlsFiles(
+            **{name: value for each in blocks for name in names if (value := getattr(each, name)) is not None}
+        )
 
     def dns_settings(self) -> DnsSettings:
         dns = self.dns_config

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import hmac
 import logging
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from quorate.services.consul.acl.access_control import NOT_FOUND, TokenResolver
@@ -18,12 +17,12 @@ from quorate.services.consul.acl.permissions import RuleAuthorizer
 from quorate.services.consul.agent import protocol
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
-from quorate.services.consul.client_agent.settings import AclSettings
 from quorate.services.consul.client_agent.local_state import Registration
 from quorate.services.consul.client_agent.servers import Call, ServerPool, decode_response, token_header
+from quorate.services.consul.client_agent.settings import AclSettings
 from quorate.services.consul.client_agent.state_file import SavedState
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.store.acl_rows import Mode, Rule
+from quorate.services.consul.store.acl_rows import Mode, Rule, Token
 from quorate.services.consul.store.catalog_rows import Check
 
 _log = logging.getLogger(__name__)
@@ -35,6 +34,7 @@ REFRESH_WAIT_MS: Final = 1_000
 
 
 class _CachedToken(NamedTuple):
+    token: Token
     authorizer: Authorizer
     fetched_ms: int
     expires_ms: float
@@ -111,6 +111,9 @@ class AgentTokens(TokenResolver):
         self._refresh(secret)  # A stream calls only this method, and must end if its token is revoked.
         return cached.authorizer
 
+    def find_token(self, secret: str) -> Token | None:
+        return cached.token if (cached := self._cache.get(secret)) else None
+
     async def stop(self) -> None:
         for lookup in self._lookups.values():
             lookup.task.cancel()
@@ -144,7 +147,9 @@ class AgentTokens(TokenResolver):
         authorizer = RuleAuthorizer(permissions.rules, allows_by_default=permissions.mode is Mode.ALLOW)
         lifetime_ms = float("inf") if permissions.expires_in_ms is None else permissions.expires_in_ms
         self._cache.pop(secret, None)
-        self._cache[secret] = _CachedToken(authorizer, now_ms, now_ms + lifetime_ms)
+        self._cache[secret] = _CachedToken(
+            Token(permissions.accessor_id, secret), authorizer, now_ms, now_ms + lifetime_ms
+        )
         if len(self._cache) > MAX_CACHED_TOKENS:
             del self._cache[next(iter(self._cache))]
         return None

@@ -241,7 +241,9 @@ def _check_copied_bytes(state: State, node: str, service: Service | None, servic
     for key, count in check_counts.items():
         size_bytes += count * len(rows.data_of(state.table, key))
     if size_bytes > MAX_COPIED_BYTES:
-        return Failure(413, f"The service's tags, repeated in each of its checks, exceed {MAX_COPIED_BYTES} bytes")
+        return Failure(
+            413, f"The service is too large: its tags, repeated in each check, exceed {MAX_COPIED_BYTES} bytes"
+        )
     return None
 
 
@@ -325,7 +327,7 @@ def add_check(state: State, command: AddCheck) -> Steps[bool | Failure]:
     if check.service_id:
         service = rows.get_service(state.table, node.name, check.service_id)
         if service is None or not service.is_managed:
-            return Failure(500, f'ServiceID "{check.service_id}" does not exist')
+            return Failure(404, f'ServiceID "{check.service_id}" does not exist')
     if failure := check_reserved_ids("", (check,)):
         return failure
     yield from _put_checks(state, [_as_managed(state, replace(check, node=node.name))])
@@ -403,7 +405,9 @@ def update_client_agent(state: State, command: UpdateClientAgent) -> Steps[int |
     elif failure := check_reserved_ids(command.service.id if command.service else "", command.checks):
         return failure
     else:
-        result = yield from register(state, Register(Node(name), command.service, command.checks, skip_node_update=True))
+        result = yield from register(
+            state, Register(Node(name), command.service, command.checks, skip_node_update=True)
+        )
     if isinstance(result, Failure):
         return Failure(409, result.message)  # The agent takes status 500 for an outage.
     return _raise_version(state, name)

@@ -17,7 +17,7 @@ from quorate.services.consul.agent.client_liveness import ClientLiveness
 from quorate.services.consul.agent.liveness import agent_node
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.body import Body
-from quorate.services.consul.api.discovery.catalog import CatalogServiceBody, to_service
+from quorate.services.consul.api.discovery.catalog import CatalogServiceBody
 from quorate.services.consul.api.discovery.definitions import CatalogCheckBody, Name, find_meta_error, limit_checks
 from quorate.services.consul.api.discovery.listing import ROW_WORK, Listing, find, require_tail
 from quorate.services.consul.api.discovery.permissions import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
@@ -132,7 +132,7 @@ async def update(request: Request) -> Response:
     await backend.sync()
     name = _authorize_node(request)
     limit_checks(body.checks)
-    service = None if body.service is None else to_service(name, body.service)
+    service = None if body.service is None else body.service.to_row(name)
     if service is not None:
         request.audit_details = {"service": service.name, "service_id": service.id}
         backend.component(AccessControl).resolve(body.token).require("service", service.name, "write")

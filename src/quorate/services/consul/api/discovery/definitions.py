@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
-from quorate.services.consul.durations import parse_duration_ns
+from quorate.services.consul.durations import format_duration, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store.catalog_rows import (
     CRITICAL,
@@ -154,6 +154,8 @@ class AgentCheckBody(ProbeBody):
             notes=self.notes,
             service_id=service_id,
             type=definition.type,
+            interval=format_duration(definition.interval_ns) if definition.interval_ns else "",
+            timeout=format_duration(definition.timeout_ns) if definition.timeout_ns else "",
             definition=definition,
         )
 
@@ -185,7 +187,7 @@ class CatalogProbeBody(ProbeBody):
 class CatalogCheckBody(Body):
     """A check that the catalog stores but never runs."""
 
-    ignored_fields = ("ServiceName", "ServiceTags", "Interval", "Timeout", "CreateIndex", "ModifyIndex")
+    ignored_fields = ("ServiceName", "ServiceTags", "CreateIndex", "ModifyIndex")
     unsupported_fields = (*TENANCY_FIELDS, "PeerName", "ExposedPort")
 
     node: Name = ""
@@ -196,6 +198,8 @@ class CatalogCheckBody(Body):
     output: str = ""
     service_id: Name = ""
     type: str = ""
+    interval: str = ""
+    timeout: str = ""
     definition: CatalogProbeBody = msgspec.field(default_factory=CatalogProbeBody)
 
     def to_check(self, node: str) -> Check:
@@ -214,6 +218,8 @@ class CatalogCheckBody(Body):
             self.output,
             self.notes,
             self.service_id,
+            interval=self.interval,
+            timeout=self.timeout,
             type=self.type or definition.type,
             definition=definition,
         )
@@ -266,7 +272,8 @@ class ServiceBody(Body):
     connect: ConnectBody | None = None
 
     def to_service(self, node: str, name: str, error_status: int) -> Service:
-        if self.kind or (self.connect and (self.connect.native or self.connect.sidecar_service is not None)):
+        uses_connect = self.connect and (self.connect.native or self.connect.sidecar_service is not None)
+        if self.kind not in ("", "typical") or uses_connect:
             raise ConsulError(400, "Invalid service: the service mesh (Kind, Connect) is not supported")
         if self.address in _ANY_ADDRESSES:
             raise ConsulError(error_status, "Invalid service address")
