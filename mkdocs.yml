@@ -144,6 +144,7 @@ nav:
       - operations/migrate-from-etcd.md
       - operations/migrate-from-zookeeper.md
       - operations/migrate-from-consul.md
+      - operations/consul-agent.md
       - operations/troubleshoot.md
       - operations/disaster-recovery.md
       - operations/shard-recovery.md
@@ -182,6 +183,7 @@ nav:
       - reference/etcd.md
       - reference/zookeeper.md
       - reference/consul.md
+      - reference/consul-agent.md
       - reference/consul-checks.md
       - reference/benchmarks.md
       - reference/glossary.md

@@ -1,7 +1,11 @@
-"""Compares Quorate's Consul API with Consul: KV throughput, parked blocking queries and the cost of HTTP checks.
+"""Compares Quorate's Consul API with Consul: KV throughput, blocking queries, and the cost of checks and agents.
 
 Both systems run three nodes on loopback, one system after the other, and sync before they acknowledge. Each connection
 has one request in flight. Every write has a new value, because both systems skip work for an identical one.
+
+The last case measures only Quorate, with ACLs enabled: the leader's CPU time for the heartbeats of many client agents,
+and the memory of one. That one is a real process with 20 checked services. The others send only their heartbeats,
+each with its own token and connection.
 
 Exit code: 0 if all targets are met, 1 if one is not, 2 if Consul is not installed.
 """
@@ -13,11 +17,15 @@ import asyncio
 import contextlib
 import itertools
 import json
+import random
 import resource
 import socket
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -25,8 +33,19 @@ import uvloop
 
 from bank.cases import LatencyStats
 from bank.raw_clients import Exchange, HttpClient, run_load
-from harness.cluster import BenchmarkError, QuorateNodes, cpu_seconds, exit_on_error, wait_idle
-from harness.consul_cluster import MAX_CONNECTIONS, ConsulCluster, call, consul_mode
+from harness.cluster import (
+    BenchmarkError,
+    QuorateNodes,
+    cpu_seconds,
+    exit_on_error,
+    find_free_ports,
+    stop_process,
+    wait_idle,
+)
+from harness.consul_cluster import MANAGEMENT_TOKEN, MAX_CONNECTIONS, ConsulCluster, call, consul_mode
+from harness.report import memory_mib
+from quorate.services.consul.agent import protocol
+from quorate.services.consul.client_agent.servers import Call, ServerPool, decode_response, token_header
 
 KEYS = 1_000
 WARMUP_S = 1.0
@@ -36,6 +55,8 @@ MIN_PARKED_RATIO = 0.9
 PARKED_ROUNDS = 3
 """Write rates drift by more than that margin, so each round is compared with the rates just before and after it."""
 MAX_CHECK_CPU_PERCENT = 10.0
+MAX_AGENTS_CPU_PERCENT = 10.0
+MAX_AGENT_MIB = 60.0
 PARKED_RATIO, CHECK_CPU = "writes with parked queries, relative", "% of a core for checks"
 
 _sequence = itertools.count()
@@ -141,6 +162,87 @@ def measure(cluster: ConsulCluster | QuorateNodes, options: argparse.Namespace) 
     return results
 
 
+def register_agent(endpoint: str, name: str) -> Call:
+    """Create a token and a node for a client agent, and return its heartbeat."""
+    identities = [{"NodeName": name, "Datacenter": "dc1"}]
+    token = call(endpoint, "acl/token", {"NodeIdentities": identities}, MANAGEMENT_TOKEN)["SecretID"]
+    node = {"ID": str(uuid.uuid4()), "Address": "127.0.0.1", "Datacenter": "dc1"}
+    call(endpoint, f"internal/agent/node/{name}", node, token)
+    return Call("PUT", protocol.HEARTBEAT_PATH + name, token_header(token), f"{node['ID']} 127.0.0.1".encode())
+
+
+async def measure_heartbeats(endpoints: Sequence[str], process_id: int, count: int, duration_s: float) -> float:
+    """Return the percentage of a core that a node uses in total while `count` agents send heartbeats."""
+
+    async def send_heartbeats(name: str, heartbeat: Call) -> None:
+        with contextlib.closing(ServerPool(name, random.Random())) as servers:
+            servers.configure(endpoints, None)
+            await asyncio.sleep(random.uniform(0, protocol.HEARTBEAT_INTERVAL_S))
+            while decode_response(await servers.heartbeat(heartbeat), protocol.HeartbeatResponse).index:
+                await asyncio.sleep(protocol.HEARTBEAT_INTERVAL_S * random.uniform(0.9, 1))
+        raise BenchmarkError(f"the agent {name} was marked as failed")
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [
+            group.create_task(send_heartbeats(name, await asyncio.to_thread(register_agent, endpoints[0], name)))
+            for name in map("host-{}".format, range(count))
+        ]
+        await asyncio.sleep(protocol.HEARTBEAT_INTERVAL_S)
+        started_s, started_cpu_s = time.monotonic(), cpu_seconds(process_id)
+        await asyncio.sleep(duration_s)
+        percent = 100 * (cpu_seconds(process_id) - started_cpu_s) / (time.monotonic() - started_s)
+        for task in tasks:
+            task.cancel()
+    return percent
+
+
+def measure_agents(directory: Path, options: argparse.Namespace) -> bool:
+    """Print the cost of client agents, and return whether it meets the targets."""
+    directory.mkdir()
+    settings = f'[consul]\nacl_enabled = true\nacl_management_token = "{MANAGEMENT_TOKEN}"\n'
+    with QuorateNodes(directory, 3, "consul", consul_mode, lambda _: settings) as nodes:
+        leader = next(endpoint for endpoint, mode in nodes.modes().items() if mode == "leader")
+        port = find_free_ports(2)
+        check = {"http": f"http://127.0.0.1:{port}/v1/agent/version", "interval": "2s"}
+        config = {
+            "retry_join": nodes.endpoints,
+            "ports": {"http": port, "dns": port + 1},
+            "acl": {"tokens": {"default": MANAGEMENT_TOKEN}},
+            "log_level": "error",
+            "services": [{"name": "web", "id": f"web-{number}", "check": check} for number in range(20)],
+        }
+        (directory / "agent.json").write_text(json.dumps(config))
+        agent = subprocess.Popen([sys.executable, "-m", "quorate", "agent", "--config-file=agent.json"], cwd=directory)
+        try:
+            endpoints = [leader] if options.agents_on_leader else nodes.endpoints
+            process_id = nodes.processes[nodes.endpoints.index(leader)].pid
+            percent = uvloop.run(measure_heartbeats(endpoints, process_id, options.agents, 4 * options.seconds))
+            if len(call(f"127.0.0.1:{port}", "health/service/web?passing")) != len(config["services"]):
+                raise BenchmarkError("some services of the real agent are not healthy")
+            size_mib = memory_mib(agent.pid, "VmHWM")
+        finally:
+            stop_process(agent)
+    results = [
+        (f"% of a core for {options.agents:,} agents", percent, MAX_AGENTS_CPU_PERCENT),
+        ("peak MiB of one agent", size_mib, MAX_AGENT_MIB),
+    ]
+    for name, value, limit in results:
+        print(f"{name:38}{value:11,.2f}{'':11}  target {limit:g}: {'met' if value < limit else 'MISSED'}")
+    return all(value < limit for _, value, limit in results)
+
+
+def compare(directory: Path, options: argparse.Namespace) -> bool:
+    """Measure both systems, and return whether Quorate meets the targets."""
+    with ConsulCluster(directory) as servers:
+        consul = measure(servers, options)
+    settings = f"[limits]\nmax_connections = {MAX_CONNECTIONS}\n"
+    with QuorateNodes(directory, 3, "consul", consul_mode, lambda _: settings) as nodes:
+        quorate = measure(nodes, options)
+    if options.json is not None:
+        options.json.write_text(json.dumps({"Quorate": quorate, "Consul": consul}, indent=2))
+    return judge(quorate, consul)
+
+
 def judge(quorate: dict[str, float], consul: dict[str, float]) -> bool:
     """Print each result with its target, and return whether all targets are met."""
     targets_met = True
@@ -166,19 +268,18 @@ def main() -> None:
     parser.add_argument("--parked", type=int, default=10_000, help="blocking queries over all nodes; 0 skips the case")
     parser.add_argument("--checks", type=int, default=1_000, help="HTTP checks on the leader; 0 skips the case")
     parser.add_argument("--check-interval", type=float, default=10.0, metavar="SECONDS")
+    parser.add_argument("--agents", type=int, default=1_000, help="client agents; 0 skips the case")
+    parser.add_argument("--agents-on-leader", action="store_true", help="connect all agents to the leader")
+    parser.add_argument("--only-agents", action="store_true", help="skip the comparison with Consul")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file")
     options = parser.parse_args()
     file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
-    settings = f"[limits]\nmax_connections = {MAX_CONNECTIONS}\n"
     with exit_on_error(), tempfile.TemporaryDirectory(prefix="quorate-consul-") as directory:
-        with ConsulCluster(Path(directory)) as servers:
-            consul = measure(servers, options)
-        with QuorateNodes(Path(directory), 3, "consul", consul_mode, lambda _: settings) as nodes:
-            quorate = measure(nodes, options)
-        if options.json is not None:
-            options.json.write_text(json.dumps({"Quorate": quorate, "Consul": consul}, indent=2))
-        if not judge(quorate, consul):
+        targets_met = options.only_agents or compare(Path(directory), options)
+        if options.agents:
+            targets_met &= measure_agents(Path(directory, "agents"), options)
+        if not targets_met:
             raise BenchmarkError("a target was missed")
 
 
