@@ -177,10 +177,10 @@ async def measure_heartbeats(endpoints: Sequence[str], process_id: int, count: i
     async def send_heartbeats(name: str, heartbeat: Call) -> None:
         with contextlib.closing(ServerPool(name, random.Random())) as servers:
             servers.configure(endpoints, None)
-            await asyncio.sleep(random.uniform(0, protocol.HEARTBEAT_INTERVAL_S))
-            while decode_response(await servers.heartbeat(heartbeat), protocol.HeartbeatResponse).index:
-                await asyncio.sleep(protocol.HEARTBEAT_INTERVAL_S * random.uniform(0.9, 1))
-        raise BenchmarkError(f"the agent {name} was marked as failed")
+            for number in itertools.count():
+                await asyncio.sleep(protocol.HEARTBEAT_INTERVAL_S * random.uniform(0.9 if number else 0, 1))
+                if not decode_response(await servers.heartbeat(heartbeat), protocol.HeartbeatResponse).index:
+                    raise BenchmarkError(f"the agent {name} was marked as failed")
 
     async with asyncio.TaskGroup() as group:
         tasks = [

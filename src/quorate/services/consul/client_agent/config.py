@@ -131,6 +131,9 @@ def _ignore(file: Path, warnings: list[str], name: str, value: Any) -> bool:
     if GOSSIP_SETTING.fullmatch(name):
         warnings.append(f"{file}: {name} has no effect, because Quorate does not use gossip")
         return True
+    if name == "performance" and isinstance(value, tuple) and dict(value).keys() <= {"raft_multiplier"}:
+        warnings.append(f"{file}: performance.raft_multiplier has no effect on a client agent")
+        return True
     if value == FIXED_SETTINGS.get(name):
         return True
     if name in ADVICE:
