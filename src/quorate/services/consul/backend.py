@@ -130,6 +130,7 @@ class Backend:
         self.node_name: Final = settings.agent_name(group.node_id)
         """The name of this node's agent in the catalog."""
         self.components: list[Component] = []
+        self._components_by_type: dict[type, Any] = {}
         self._commands: list[bytes] = []
         self._waiters: list[PendingWrite] = []
         self._writes: dict[PendingWrite, None] = {}
@@ -145,7 +146,11 @@ class Backend:
         self._created_ms = group.now_ms()
 
     def component(self, component_type: type[C]) -> C:
-        return next(component for component in self.components if isinstance(component, component_type))
+        found: C | None = self._components_by_type.get(component_type)
+        if found is None:
+            found = next(component for component in self.components if isinstance(component, component_type))
+            self._components_by_type[component_type] = found
+        return found
 
     def new_uuid(self) -> str:
         """Return a random ID in the form that Consul uses."""

@@ -29,19 +29,18 @@ class ExpiryComponent(Component, ABC):
         self._renewals: dict[int, asyncio.Future[bool]] = {}
         """The renewals that wait for the leader's confirmation. Concurrent renewals of a timer share one future."""
 
-    async def _renew(self, timer_id: int, *, is_urgent: bool = True) -> bool | None:
-        """Restart an existing timer. Return False if it is removed first, or None if no leader confirms in time.
-
-        Renewals that are not urgent wait for the next tick, so that many share one message to the leader.
-        """
-        if timer_id not in self._renewals:
-            self._renewals[timer_id] = asyncio.get_running_loop().create_future()
-        renewal = self._renewals[timer_id]
-        self._keepalives.record_ping(timer_id)
-        if is_urgent:
-            self._expiry.schedule_report()
+    async def _renew(self, timer_id: int) -> bool | None:
+        """Restart an existing timer. Return False if it is removed first, or None if no leader confirms in time."""
+        renewal = self._start_renewal(timer_id)
+        self._expiry.schedule_report()
         await asyncio.wait([renewal], timeout=self.backend.settings.request_timeout_ms / 1_000)
         return renewal.result() if renewal.done() else None
+
+    def _start_renewal(self, timer_id: int) -> asyncio.Future[bool]:
+        if timer_id not in self._renewals:
+            self._renewals[timer_id] = asyncio.get_running_loop().create_future()
+        self._keepalives.record_ping(timer_id)
+        return self._renewals[timer_id]
 
     def _finish_renewal(self, timer_id: int, is_renewed: bool) -> None:
         if (renewal := self._renewals.pop(timer_id, None)) is not None:

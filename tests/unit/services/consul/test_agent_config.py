@@ -31,7 +31,11 @@ check = { id = "disk" ttl = "1m" service_id = "db" }
 JSON = {
     "services": [
         {
-            "Name": "web", "port": "80", "tags": ["a"], "meta": {"version": "4"}, "token": "secret",
+            "Name": "web",
+            "port": "80",
+            "tags": ["a"],
+            "meta": {"version": "4"},
+            "token": "secret",
             "address": None,
             "taggedAddresses": {"wan": {"address": "192.0.2.7", "port": 8}},
             "checks": [

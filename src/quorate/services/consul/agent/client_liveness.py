@@ -6,6 +6,7 @@ its services and ends its sessions. A new leader starts every timer again, so an
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -51,9 +52,9 @@ class ClientLiveness(Component):
         agent = self._agents.get(key)
         return agent is not None and agent.is_alive and identity_of(agent.node) == identity
 
-    async def renew(self, name: str) -> bool:
-        """Restart an agent's timer, and return whether the leader has confirmed that."""
-        return await self._timers.renew(rows.client_agent_key(name), is_urgent=False)
+    def renew(self, name: str) -> asyncio.Future[bool]:
+        """Restart the timer of an agent that is alive. See `Timers.renew_at_next_tick`."""
+        return self._timers.renew_at_next_tick(rows.client_agent_key(name))
 
     async def open(self) -> None:
         """Start the timers only now. A restarted node may lead for a long time before it accepts heartbeats."""

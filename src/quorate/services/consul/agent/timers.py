@@ -7,6 +7,7 @@ of the leader extends them. An election alone therefore never makes a timer fire
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import Collection
 from functools import partial
@@ -53,10 +54,17 @@ class Timers(ExpiryComponent):
         """Restart a timer with the next report to the leader, which may be lost."""
         self._keepalives.active[_id_of(name)] = None
 
-    async def renew(self, name: bytes, *, is_urgent: bool = True) -> bool:
+    async def renew(self, name: bytes) -> bool:
         """Restart a timer. Return False if it was stopped or replaced, or no leader confirmed the renewal in time."""
         id_ = _id_of(name)
-        return id_ in self._timers and bool(await self._renew(id_, is_urgent=is_urgent))
+        return id_ in self._timers and bool(await self._renew(id_))
+
+    def renew_at_next_tick(self, name: bytes) -> asyncio.Future[bool]:
+        """Like `renew` for an existing timer, but without a timeout. Many renewals share one message to the leader.
+
+        The future may be shared, so do not cancel it.
+        """
+        return self._start_renewal(_id_of(name))
 
     def on_restored(self) -> None:
         for id_ in [*self._timers]:

@@ -153,7 +153,8 @@ class Router:
         request = self._request_type(http, prefix, self._backend, self._queries, self._access_control)
         try:
             self._check(request, prefix)
-            if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH or _has_large_json(http):
+            is_guarded = self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH
+            if (is_guarded and prefix not in _ROUTINE_PATHS) or _has_large_json(http):
                 return self._handle_guarded(request, handler)
             result = handler(request)
         except Exception as error:
@@ -187,9 +188,7 @@ class Router:
 
     def _is_audited(self, http: messages.Request) -> bool:
         audit = self._backend.config.audit
-        if audit is None or http.path.startswith(_ROUTINE_PATHS):
-            return False
-        return audit.logs_reads if http.method == "GET" else audit.logs_writes
+        return audit is not None and (audit.logs_reads if http.method == "GET" else audit.logs_writes)
 
     async def _handle_guarded(self, request: Request, handler: Callable[[Request], HandlerResult]) -> AnyResponse:
         """Run a handler with the caller's current permissions, and record the outcome in the audit log."""
@@ -223,7 +222,7 @@ class Router:
 
     def _needs_read_index(self, request: Request) -> bool:
         if request.http.method != "GET":
-            return request.route_path not in _ROUTINE_PATHS
+            return True
         is_leaderless = self._backend.group.leadership.leader is None
         return not (request.is_stale or (is_leaderless and request.http.path in _LOCAL_PATHS))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -9,7 +10,7 @@ import msgspec
 
 from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
-from quorate.net.http1.messages import HandlerResult, Response
+from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.acl.permissions import rules_of
 from quorate.services.consul.agent import protocol
@@ -25,7 +26,7 @@ from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.config import NODE_NAME
 from quorate.services.consul.dns.server import MAX_QUERY_BYTES
 from quorate.services.consul.dns.service import DnsService
-from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError
+from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import CRITICAL, Check, Service
@@ -66,16 +67,36 @@ def _index_of(state: State, name: str) -> int:
     return max(state.min_index, *map(state.index_of, keys))
 
 
-async def heartbeat(request: Request) -> Response:
-    backend, identity = request.backend, request.http.body.decode(errors="replace")
-    name, liveness = _authorize_node(request), backend.component(ClientLiveness)
-    if not liveness.is_alive(name, identity):
-        await backend.sync()  # This node may lag behind the agent's registration.
-    index = _index_of(backend.store, name) if liveness.is_alive(name, identity) else 0
-    if index and not await liveness.renew(name):
-        raise ServerError(500, NO_LEADER)
+def heartbeat(request: Request, *, is_current: bool = False) -> HandlerResult:
+    """Respond when the leader has renewed the agent's timer. This uses callbacks, because it runs so often."""
+    backend, name = request.backend, _authorize_node(request)
+    backend.config.connections.identify(request.http.peer, request.principal.verified_name)
+    liveness = backend.component(ClientLiveness)
+    if not liveness.is_alive(name, request.http.body.decode(errors="replace")):
+        return _heartbeat_response(request, 0) if is_current else _heartbeat_after_sync(request)
+    deferred, renewal, index = DeferredResponse(), liveness.renew(name), _index_of(backend.store, name)
+
+    def on_done(_: object) -> None:
+        deferred.resolve(_heartbeat_response(request, index if renewal.result() else 0))
+
+    def on_abandoned() -> None:
+        renewal.remove_done_callback(on_done)
+
+    renewal.add_done_callback(on_done)
+    deferred.on_abandoned = on_abandoned
+    return deferred
+
+
+async def _heartbeat_after_sync(request: Request) -> AnyResponse:
+    await request.backend.sync()  # This node may lag behind the agent's registration.
+    result = heartbeat(request, is_current=True)
+    return await result if isinstance(result, Awaitable) else result
+
+
+def _heartbeat_response(request: Request, index: int) -> Response:
+    backend = request.backend
     members = () if backend.config.cluster is None else backend.config.cluster.members()
-    servers = tuple(member.client_address for member in members if member.client_address)
+    servers = tuple([member.client_address for member in members if member.client_address])
     return request.respond(protocol.HeartbeatResponse(index, backend.component(AccessControl).mode, servers))
 
 
