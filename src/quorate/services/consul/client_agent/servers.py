@@ -104,7 +104,7 @@ class ServerPool:
         old, self._servers = self._servers, {}
         for address in dict.fromkeys((*self._configured, *addresses)):
             with suppress(ValueError):
-                self._servers[address] = old.pop(address, None) or _Server(address, self._tls)
+                self._servers[address] = old.pop(address) if address in old else _Server(address, self._tls)
         for server in old.values():
             _abandon(server)
 

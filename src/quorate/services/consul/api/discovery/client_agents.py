@@ -24,7 +24,7 @@ from quorate.services.consul.api.discovery.listing import ROW_WORK, Listing, fin
 from quorate.services.consul.api.discovery.permissions import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.config import NODE_NAME
-from quorate.services.consul.dns.server import MAX_QUERY_BYTES
+from quorate.services.consul.dns.messages import MAX_QUERY_BYTES
 from quorate.services.consul.dns.service import DnsService
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog
