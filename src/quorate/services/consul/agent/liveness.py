@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.consensus.api.replica import NodeId
+from quorate.services.consul.agent.own_address import OwnAddress
 from quorate.services.consul.agent.timers import Timer, Timers
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import ConsulError
@@ -63,6 +64,7 @@ class Liveness(Component):
         self._agents: dict[str, tuple[rows.Node, bool]] = {}
         """Each agent and whether it is alive, by lowercase name."""
         self._is_open = False
+        self._own_address = OwnAddress(backend)
         self._next_renewal_ms = 0
         self._repair: asyncio.Task[None] | None = None
         self._log_limiter = LogLimiter(interval_ms=60_000, max_lines=1)
@@ -77,12 +79,15 @@ class Liveness(Component):
             async with asyncio.timeout(OPEN_TIMEOUT_S):
                 if self._address() is None and (cluster := self.backend.config.cluster) is not None:
                     await cluster.sync_members()  # A new cluster may not have committed its membership yet.
+                if (address := self._address()) is not None:
+                    await self._own_address.wait(address[0])
                 self._start_repair()
                 if self._repair is not None:
                     await asyncio.wait([self._repair])
 
     async def stop(self) -> None:
         self._is_open = False
+        self._own_address.close()
         if self._repair is not None:
             self._repair.cancel()
 
@@ -162,9 +167,9 @@ class Liveness(Component):
     def _registration(self) -> RegisterAgent | None:
         """Return the command that brings this node's agent up to date, or None if none is needed."""
         backend, address = self.backend, self._address()
-        if address is None or self._is_name_taken():
+        if address is None or self._is_name_taken() or (host := self._own_address.get(address[0])) is None:
             return None
-        name, (host, port) = backend.node_name, address
+        name, port = backend.node_name, address[1]
         id_ = agent_id(backend.config.cluster_id, self._owner)
         node, is_alive = self._agents.get(rows.fold_case(name), (None, False))
         can_update = self._owner != SHARED_OWNER or self._is_leader()
