@@ -139,6 +139,7 @@ nav:
       - operations/upgrade.md
       - operations/members.md
       - operations/services.md
+      - operations/consul-dns.md
       - operations/sharding.md
       - operations/tuning.md
       - operations/migrate-from-etcd.md

@@ -16,6 +16,7 @@
 #   mmdebstrap                        builds the clean root file system for testing deploy/Containerfile
 #   iproute2, jq, openssl             used by the commands in the documentation
 #   bind9-dnsutils                    dig, for the tests of the DNS interface
+#   haproxy                           finds its backends through the DNS interface
 #   systemd                           systemd-analyze validates deploy/quorate.service
 #   npm                               fetches grpc-js, a gRPC client
 #   fish, zsh                         shells for which the command line's completion is tested
@@ -27,7 +28,7 @@
 set -euo pipefail
 
 packages=(
-  bind9-dnsutils chromium curl default-jdk-headless etcd-client etcd-server fish gcc graphviz iproute2 jq libc6-dev
+  bind9-dnsutils chromium curl default-jdk-headless etcd-client etcd-server fish gcc graphviz haproxy iproute2 jq libc6-dev
   libcurator-recipes-java mmdebstrap nghttp2-client openssl postgresql prometheus redis-server strace systemd zookeeper zsh
 )
 # Node.js is often installed from another source, whose package conflicts with Debian's.

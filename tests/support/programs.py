@@ -35,7 +35,7 @@ def require_program(name: str | Path) -> str:
     """
     if isinstance(name, Path):
         return str(name) if name.exists() else report_missing(name.name)
-    directories = [*map(str, sorted((ROOT / ".venv" / "conda").glob("*/bin"))), *os.get_exec_path()]
+    directories = [*map(str, sorted((ROOT / ".venv" / "conda").glob("*/bin"))), *os.get_exec_path(), "/usr/sbin"]
     return shutil.which(name, path=os.pathsep.join(directories)) or report_missing(name)
 
 

@@ -19,6 +19,7 @@ from quorate.common.runtime.scheduler import Priority
 from quorate.services.consul import filters
 from quorate.services.consul.api import blocking, kv, request
 from quorate.services.consul.api.blocking import Found, Scan, View
+from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.dns.service import DnsService
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
@@ -114,7 +115,8 @@ def test_write_that_visits_large_rows_is_applied_in_steps() -> None:
 
 def test_dns_lookup_yields_after_each_check(large_rows: Cluster) -> None:
     query = dns.message.make_query("web.service.consul", "A").to_wire()
-    table, steps = large_rows.store(0).table, large_rows.frontend(0).backend.component(DnsService).respond(query, True)
+    service = large_rows.frontend(0).backend.component(DnsService)
+    table, steps = large_rows.store(0).table, service.answer(query, True, service.settings, ALLOW_ALL)
     counts = [table.read_bytes, *(table.read_bytes for _ in steps)]
     assert len(counts) > ROWS and max(map(int.__sub__, counts[1:], counts)) < 2 * len(PADDING)
 

@@ -139,10 +139,11 @@ class Lookup:
         if node is None or not self._can_read("node", node.name):
             return None
         ttl_s = self._settings.node_ttl_s
-        answers = yield from self._host(name, type_, node.address, ttl_s)
+        answers = yield from self._host(name, type_, _host_of(node, None, type_), ttl_s)
         if type_ in (RdataType.TXT, RdataType.ANY):
             for key, value in (node.meta or {}).items():
-                text = (value if key.startswith("rfc1035-") else f"{key}={value}").encode()
+                # The backtick is the escape character of RFC 1464.
+                text = (value if key.startswith("rfc1035-") else f"{key}={value.replace('`', '``')}").encode()
                 if len(text) > MAX_TXT_BYTES:
                     continue
                 strings = [text[start : start + 255] for start in range(0, len(text) or 1, 255)]
@@ -178,13 +179,13 @@ class Lookup:
             if instance is None:
                 continue
             exists = True
-            host = instance.service.address or instance.node.address
+            host = _host_of(instance.node, instance.service, type_)
             if type_ == RdataType.SRV:
                 if (answer := self._srv(name, instance, ttl_s)) is not None:
                     answers[answer.record[0]] = answer
             elif (address := _parse_ip(host)) is None:
                 alias = host
-            elif type_ in (RdataType.A if address.version == 4 else RdataType.AAAA, RdataType.ANY):
+            elif type_ in (_type_of(address), RdataType.ANY):
                 answers[address] = Answer(_address_record(name, ttl_s, address))
             if len(answers) == limit:
                 break
@@ -197,7 +198,11 @@ class Lookup:
         host = service.address or node.address
         if (address := _parse_ip(host)) is None:
             target = _parse_name(host)
-        elif service.address or (target := self._name_of(node.name, "node")) is None:
+        elif (
+            service.address
+            or host != _host_of(node, None, _type_of(address))
+            or (target := self._name_of(node.name, "node")) is None
+        ):
             target = self._name_of(address.packed.hex(), "addr")
         if target is None or not 0 <= service.port <= 0xFFFF:
             return None
@@ -301,6 +306,20 @@ def _split(labels: list[str], datacenter: str) -> tuple[str, list[str]]:
 
 def _is_rfc2782(labels: list[str]) -> bool:
     return len(labels) == 2 and labels[0].startswith("_") and labels[1].startswith("_")
+
+
+def _host_of(node: Node, service: Service | None, type_: RdataType) -> str:
+    """Return the address of an instance or a node. A dual-stack host has a tagged address for each record type."""
+    tag = "lan_ipv4" if type_ == RdataType.A else "lan_ipv6" if type_ == RdataType.AAAA else None
+    if service is not None:
+        tagged = (service.tagged_addresses or {}).get(tag) if tag else None
+        if host := (tagged[0] if tagged else "") or service.address:
+            return host
+    return (tag and (node.tagged_addresses or {}).get(tag)) or node.address
+
+
+def _type_of(address: IpAddress) -> RdataType:
+    return RdataType.A if address.version == 4 else RdataType.AAAA
 
 
 def _parse_ip(host: str) -> IpAddress | None:
