@@ -46,6 +46,10 @@ MAX_INCREASE = 0.05
 TIMERS_FUNCTION = "uv__run_timers"
 METRICS_FUNCTION = re.compile(r"___request_metrics___|___zookeeper___server___stats___")
 SETTINGS = "[timing]\nelection_timeout_ms = 5000\nmax_election_timeout_ms = 5000\n"
+LAUNCHER = "import runpy, time; time.monotonic = float; runpy.run_module('quorate', run_name='__main__')"
+"""Runs a node whose scheduler has a stopped clock. Under callgrind, its time slices would otherwise split the batches,
+and more so on a slower processor. Timers use uvloop's own clock.
+"""
 OBJECT_CODE = """\
 import quorate
 
@@ -194,6 +198,8 @@ def running_node(python: str, service: str, *, is_profiled: bool) -> Iterator[Lo
         callgrind = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--compress-strings=no"]
         callgrind.append(f"--callgrind-out-file={directory / 'callgrind'}")
         nodes.interpreter = ["env", "PYTHONHASHSEED=0", *(callgrind if is_profiled else ()), python]
+        if is_profiled:
+            nodes.program = ["-c", LAUNCHER]
         with nodes:
             yield LoadedNode(nodes, directory)
 

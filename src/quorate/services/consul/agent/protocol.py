@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.services.consul.dns.settings import DnsSettings
+from quorate.services.consul.dns_settings import DnsSettings
 from quorate.services.consul.store.acl_rows import Mode, Rule
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
 
