@@ -121,6 +121,11 @@ MUTANTS: Final = (
         Change(_CHECK_RUNNER, " or not await self._timers.renew(key):", ":"),
     ),
     _mutant(
+        "alias_misses_changes",
+        "Alias checks: an alias reads its target once, and is not woken when the target changes",
+        Change(_CHECK_RUNNER, "self._aliases.on_rows_changed(keys)", "pass"),
+    ),
+    _mutant(
         "agent_never_recovers",
         "Agent health: a node that was marked as failed does not register again",
         Change(

@@ -12,10 +12,10 @@ from tests.support.consul_cluster import Cluster
 
 TENANCY = {"Namespace": "", "Partition": ""}
 SERVICE = {"SocketPath": "", "Ports": None, "Locality": None, "Proxy": {"Mode": "", "MeshGateway": {}}, **TENANCY}
-DEFINITION = {"UDP": "", "GRPC": "", "OSService": "", "TCPUseTLS": False}
+DEFINITION = {"OSService": "", "ScriptArgs": None}
 CURRENT_CLIENT_BODIES: dict[str, Any] = {
-    "agent/service/register": {"Name": "web", "Check": {"TTL": "1h", "H2PING": "", "TCPUseTLS": False}, **SERVICE},
-    "agent/check/register": {"Name": "c", "TTL": "1h", "UDP": "", **TENANCY},
+    "agent/service/register": {"Name": "web", "Check": {"TTL": "1h", "OSService": ""}, **SERVICE},
+    "agent/check/register": {"Name": "c", "TTL": "1h", "DockerContainerID": "", **TENANCY},
     "catalog/register": {
         "Node": "n1",
         "Address": "10.0.0.1",

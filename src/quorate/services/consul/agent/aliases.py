@@ -260,7 +260,6 @@ class Aliases:
         finally:
             for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _get(self, alias: Check, target: str) -> ClientResponse:
         assert self._read_remote is not None

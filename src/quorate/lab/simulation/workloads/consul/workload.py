@@ -12,6 +12,7 @@ from quorate.lab.checking.models import KV
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.operator import members_of
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.workloads.consul.aliases import find_stale_alias, use_alias
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory
 from quorate.lab.simulation.workloads.consul.client import WorkloadClient, describe_http
 from quorate.lab.simulation.workloads.consul.heartbeats import send_heartbeats
@@ -42,6 +43,7 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         watch_keys: 0.5,
         watch_service: 0.3,
         send_heartbeats: 0.05,
+        use_alias: 0.3,
     }
 )
 """The relative frequency of each activity, for all clients."""
@@ -102,7 +104,10 @@ class ConsulClients:
         nodes, checks, sessions, locks = (reply.json() or () for reply in replies)
         if problem := self._find_unhealthy_agents(client, nodes, checks):
             return "agent health", problem
-        if unexpired := [each["CheckID"] for each in checks if each["ServiceID"] and each["Status"] != "critical"]:
+        if problem := find_stale_alias(client, checks):
+            return "alias checks", problem
+        expiring = [each for each in checks if each["ServiceID"] and each["Type"] != "alias"]
+        if unexpired := [each["CheckID"] for each in expiring if each["Status"] != "critical"]:
             return "check expiry", f"the TTL checks {unexpired} are not critical"
         if unexpired := [session["ID"] for session in sessions if session["TTL"]]:
             return "session expiry", f"the sessions {unexpired} still exist"
@@ -139,7 +144,7 @@ CONSUL: Final = SimulatedService(
         *("default reads", "consistent reads", "stale reads"),
         *("sessions renewed", "sessions expired", "sessions destroyed", "sessions ended by checks"),
         *("locks acquired", "locks released", "held locks refused", "free locks refused"),
-        *("fenced writes accepted", "fenced writes rejected", "heartbeats verified"),
+        *("fenced writes accepted", "fenced writes rejected", "heartbeats verified", "aliases verified"),
         *("queries woken by key writes", "queries woken by key deletions"),
         *("queries woken by prefix writes", "queries woken by prefix deletions"),
         *("queries woken by health changes", "queries woken by catalog changes", "shared agents verified"),
