@@ -120,14 +120,13 @@ class AgentCheckBody(ProbeBody):
 
     def _find_error(self, definition: CheckDefinition) -> str:
         is_probe, is_alias = bool(definition.target or definition.args), bool(self.alias_node or self.alias_service)
+        other_types = "H2PING, TCP, UDP or OSService" if self.h2ping or self.udp else "or TCP"
         errors = {
             "Docker checks are not supported": self.docker_container_id,
             "OSService checks are not supported": self.os_service,
             f"the field Script is not supported, and Args replaces it; {_SCRIPT_ADVICE}": self.script,
             "Interval and TTL cannot both be specified": definition.interval_ns and definition.ttl_ns,
-            "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks": (
-                is_probe and not definition.interval_ns
-            ),
+            f"Interval must be > 0 for Script, HTTP, {other_types} checks": is_probe and not definition.interval_ns,
             "Interval cannot be set for Alias checks": is_alias and is_probe,
             "TTL must be not be set for Alias checks": is_alias and definition.ttl_ns,
             # `consul services register` drops the `args` of a script check, and sends only its interval.
