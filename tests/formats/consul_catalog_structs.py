@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from quorate.services.consul.agent.protocol import RowSummary
+from quorate.services.consul.client_agent.state_file import TtlStatus
 from quorate.services.consul.store import catalog, catalog_rows
 
 _NODE = catalog_rows.Node(
@@ -15,6 +17,7 @@ _NODE = catalog_rows.Node(
     is_agent=True,
     create_index=8,
     modify_index=9,
+    is_client=False,
 )
 _SERVICE = catalog_rows.Service(
     node="s1",
@@ -77,6 +80,8 @@ _CHECK = catalog_rows.Check(
     create_index=11,
     modify_index=12,
     status_index=13,
+    interval="s14",
+    timeout="s15",
 )
 
 CATALOG_SAMPLES: tuple[msgspec.Struct, ...] = (
@@ -96,4 +101,11 @@ CATALOG_SAMPLES: tuple[msgspec.Struct, ...] = (
     catalog.RemoveCheck(node="s1", check_id="s2"),
     catalog.UpdateCheck(node="s1", check_id="s2", status="s3", output="s4", if_modify_index=5),
     catalog.RemoveCriticalService(node="s1", check_id="s2", status_index=3),
+    catalog.RegisterClientAgent(node=_NODE, version=1),
+    catalog.UpdateClientAgent(
+        node="s1", version=2, service=_SERVICE, checks=(_CHECK,), removed_service_id="s3", removed_check_id="s4"
+    ),
+    catalog.RemoveClientAgent(node="s1", version=2),
+    RowSummary(id="s1", digest="s2", tags=("s3",)),
+    TtlStatus(status="s1", output="s2", time_ms=3),
 )

@@ -51,7 +51,7 @@ DIRECTIVE_OR_BLOCK: Final = re.compile(
     r"|^(?P<indent> *)```(?P<language>\w*)(?P<options>[^\n]*)\n(?P<code>.*?)^(?P=indent)```$",
     re.MULTILINE | re.DOTALL,
 )
-FILE_NAME: Final = re.compile(r"# ([\w/-]+\.\w+)\n")
+FILE_NAME: Final = re.compile(r"# ((?:[\w.-]+/)*[\w-]+\.\w+)\n")
 JSON_TITLE: Final = re.compile(r'title="([\w-]+\.json)"')
 COMMAND: Final = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 PRINT_WITH_OUTPUT: Final = re.compile(r"^\s*print\(.*\) +# (.*)$")
