@@ -8,6 +8,7 @@ from quorate.services.consul.store import acl, acl_rows
 
 _RULE = acl_rows.Rule(resource="s1", name="s2", is_prefix=True, access="s3")
 _IDENTITY = acl_rows.Identity(name="s1", datacenters=("s2",))
+_TEMPLATE = acl_rows.TemplateLink(template="s1", name="s2", datacenters=("s3",))
 _POLICY = acl_rows.Policy(
     id="s1",
     name="s2",
@@ -25,6 +26,7 @@ _ROLE = acl_rows.Role(
     policies=("s4",),
     services=(_IDENTITY,),
     nodes=(),
+    templates=(_TEMPLATE,),
     create_index=5,
     modify_index=6,
 )
@@ -36,6 +38,7 @@ _TOKEN = acl_rows.Token(
     roles=("s5",),
     services=(_IDENTITY,),
     nodes=(),
+    templates=(_TEMPLATE,),
     is_local=True,
     expires_ms=6,
     created_ms=7,
@@ -46,6 +49,7 @@ _TOKEN = acl_rows.Token(
 ACL_SAMPLES: tuple[msgspec.Struct, ...] = (
     _RULE,
     _IDENTITY,
+    _TEMPLATE,
     _POLICY,
     _ROLE,
     _TOKEN,

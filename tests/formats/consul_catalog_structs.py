@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from quorate.services.consul.store import catalog, catalog_rows
+from quorate.services.consul.store import catalog, catalog_rows, txn
 
 _NODE = catalog_rows.Node(
     name="s1",
@@ -73,6 +73,9 @@ CATALOG_SAMPLES: tuple[msgspec.Struct, ...] = (
     _SERVICE,
     _DEFINITION,
     _CHECK,
+    txn.NodeOperation(verb="s1", row=_NODE),
+    txn.ServiceOperation(verb="s1", row=_SERVICE),
+    txn.CheckOperation(verb="s1", row=_CHECK),
     catalog.Register(node=_NODE, service=_SERVICE, checks=(_CHECK,), skip_node_update=True),
     catalog.Deregister(node="s1", service_id="s2", check_id="s3"),
     catalog.RegisterAgent(node=_NODE, service=_SERVICE, is_alive=True),

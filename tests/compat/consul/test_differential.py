@@ -53,6 +53,7 @@ def requests_of(make: RequestGenerator, area: str) -> tuple[Makers, Makers, Sequ
     return {
         "kv": (kv_writes, kv_reads, KV_STATE),
         "catalog": ([make.catalog_write], [make.catalog_read], CATALOG_STATE),
+        "txn": ([make.catalog_transaction], [make.catalog_read], CATALOG_STATE),
         "agent": ([make.agent_write], [make.local_read, make.health_read], LOCAL_STATE + CATALOG_STATE),
         # Consul's catalog keeps a deregistered service if the token that registered it has lost its permissions.
         "local": ([make.agent_write], [make.local_read], LOCAL_STATE),
@@ -67,7 +68,11 @@ def check(comparison: Comparison) -> None:
 
 @pytest.mark.parametrize(
     ("area", "seed", "steps"),
-    [("all", 0, 200), *soak(*((area, seed, 400) for area in ("kv", "catalog", "agent", "all") for seed in (1, 2)))],
+    [
+        ("all", 0, 200),
+        ("txn", 0, 120),
+        *soak(*((area, seed, 400) for area in ("kv", "catalog", "txn", "agent", "all") for seed in (1, 2))),
+    ],
 )
 def test_random_requests_get_the_same_responses(comparison: Comparison, area: str, seed: int, steps: int) -> None:
     make = RequestGenerator(seed)

@@ -54,6 +54,8 @@ STATUSES: list[tuple[str, Any, int]] = [
     (SERVICE, {"Name": "web", "Check": {}, "Token": "x", "Proxy": {"Expose": {}}, "Connect": {"X": 1}}, 200),
     (SERVICE, {"name": "web", "check": {"ttl": "1h", "service_id": "web", "tls_skip_verify": True}}, 200),
     ("catalog/register", NODE | {"Check": {"Name": "c", "ServiceTags": [], "Definition": {"X": 1}}}, 200),
+    (SERVICE, {"Name": "web", "Kind": "typical", "Tags": [None], "Meta": {"a": None}}, 200),
+    ("catalog/register", NODE | {"Service": {"Service": "web", "Weights": {"Passing": 0, "Warning": 0}}}, 200),
     ("catalog/deregister", NODE, 200),
     ("session/create", {"X": 1}, 200),
 ]

@@ -1,4 +1,4 @@
-"""Runs py-consul's own test suite against a real Consul and against Quorate, one module at a time.
+"""Runs py-consul's own test suite against Quorate, one module at a time. It is written for Consul 1.20 and newer.
 
 Only the source distribution contains the tests, so pip downloads it into a cache directory.
 """
@@ -15,14 +15,21 @@ import pytest
 
 from tests.support.etcd.python_etcd3 import parse_outcomes
 from tests.support.paths import ROOT
-from tests.support.programs import require_modules, require_program
+from tests.support.programs import require_modules
 
 RELEASE = "1.8.0"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-py-consul"
 API_MODULES = ("acl", "agent", "catalog", "event", "health", "kv", "operator", "session", "snapshot", "status", "txn")
-MODULES = (*(f"api/test_{name}" for name in API_MODULES), "test_aio", "test_std")
+MODULES = (*(f"api/test_{name}" for name in API_MODULES), "api/test_acl_templated_policy", "test_aio", "test_std")
 """The other modules need no server, or test the service mesh, config entries, coordinates and prepared queries."""
 OUT_OF_SCOPE = {
+    "TestConsulAcl.test_acl_auth_method_crud": "auth methods",
+    "TestConsulAcl.test_acl_binding_rule_crud": "auth methods",
+    "TestAgent.test_agent_token_set": "the tokens of a server, which writes to the log directly, and federation",
+    "TestAgent.test_agent_service_register_kind_proxy_locality": "service mesh",
+    "TestCatalog.test_catalog_gateway_services": "service mesh",
+    "TestHealth.test_health_ingress": "service mesh",
+    "TestHealth.test_health_service_peer": "peering",
     "TestAgent.test_agent_leave": "leaving, which needs gossip: a node that Quorate has removed cannot rejoin",
     "TestAgent.test_agent_service_connect": "service mesh",
     "TestCatalog.test_catalog_service_merge_central_config": "service mesh",
@@ -42,7 +49,6 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of the client and its tests."""
-    require_program("consul")
     archive = CACHE / f"py_consul-{RELEASE}.tar.gz"
     pip = [sys.executable, "-m", "pip", "--quiet"]
     if not archive.exists():
@@ -61,21 +67,14 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return suite
 
 
-def run_module(suite: Path, module: str, server: str) -> set[str]:
-    """Return the names of the tests that passed."""
-    report = suite / f"{server}.xml"
+@pytest.mark.parametrize("module", MODULES)
+def test_every_test_in_scope_passes(suite: Path, module: str, tmp_path: Path) -> None:
+    require_modules("aiohttp", "requests")
+    report = tmp_path / "report.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
     command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py"]
-    path = os.pathsep.join([str(Path(require_program("consul")).parent), *os.get_exec_path()])
-    environment = {**os.environ, "CONSUL_SERVER": server, "PATH": path, "PYTHONPATH": str(CACHE / "plugins")}
-    result = subprocess.run(command, cwd=suite, env=environment, capture_output=True, text=True, check=False)
-    print(f"{module} on {server}:", result.stdout, result.stderr)
-    return {name for name, outcome in parse_outcomes(report.read_text()).items() if outcome == "passed"}
-
-
-@pytest.mark.parametrize("module", MODULES)
-def test_what_passes_on_consul_passes_on_quorate(suite: Path, module: str) -> None:
-    require_modules("aiohttp", "requests")
-    expected = run_module(suite, module, "consul")
-    assert expected
-    assert expected - run_module(suite, module, "quorate") <= OUT_OF_SCOPE.keys()
+    path = os.pathsep.join(filter(None, [str(CACHE / "plugins"), os.environ.get("PYTHONPATH")]))
+    subprocess.run(command, cwd=suite, env={**os.environ, "PYTHONPATH": path}, check=False)
+    outcomes = parse_outcomes(report.read_text())
+    assert outcomes
+    assert {name for name, outcome in outcomes.items() if outcome != "passed"} == OUT_OF_SCOPE.keys() & outcomes.keys()

@@ -46,6 +46,11 @@ MUTANTS: Final = (
         Change(_TXN, "yield from state.roll_back()", "state.commit()"),
     ),
     _mutant(
+        "catalog_cas_accepts_older_index",
+        "Atomicity: a transaction's check-and-set on a node succeeds although the node has been written since",
+        Change(_TXN, 'verb == "cas" and row.modify_index != (', 'verb == "cas" and row.modify_index > ('),
+    ),
+    _mutant(
         "acquire_held_lock",
         "Mutual exclusion: a session takes a lock that another session holds",
         Change(_SESSIONS, 'elif old.session in ("", session.id):', "elif session.id:"),

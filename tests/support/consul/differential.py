@@ -8,8 +8,9 @@ Indexes differ between the servers, so they are compared through their relations
   stay parked if the write changes neither the result nor the index on Consul. Consul's index changes more often,
   because it is often that of a whole table.
 
-The exceptions are `DIFFERENCES`, `_may_wake_early` and the commented normalizations. docs/reference/consul.md lists
-them.
+Quorate follows Consul 1.20, and the reference is 1.7. `_without_additions` and `_CHANGED_ERRORS` cover the changes in
+between. The other exceptions are `DIFFERENCES`, `_may_wake_early` and the commented normalizations.
+docs/reference/consul.md lists them all.
 """
 
 from __future__ import annotations
@@ -22,13 +23,33 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tests.support.consul.random_requests import UNKNOWN_ID, Request, get
+from tests.support.consul.random_requests import UNKNOWN_ID, Request, catalog_operation, get
 from tests.support.consul.servers import Agent, Response, receive
 
 _REWORDED = re.compile(
     r"$|Request decode failed: |Failed to parse body: |Request body\(|Conflicting flags: |Transaction contains too many"
 )
 _MISSING_ACL_OBJECT = re.compile(r"No such |[Cc]annot find ")
+_ADDED_FIELDS = {
+    "CheckID": ("Interval", "Timeout", "ExposedPort"),
+    "EnableTagOverride": ("Datacenter", "PeerName"),
+    "ServicePort": ("ServiceSocketPath",),
+    "MeshGateway": ("Mode",),
+    "KnownLeader": ("NotModified", "Backend", "ResultsFilteredByACLs"),
+}
+"""The fields that 1.7 lacks, by a field that identifies their object."""
+_CHANGED_ERRORS = (
+    (r"PUT agent/\w+/deregister/", r"200 $|500 Unknown ", r"404 Unknown (service|check) ID "),
+    (r"PUT agent/check/", r"500 (Unknown check |CheckID .* associated TTL)", r"404 Unknown check ID "),
+    (r"PUT agent/service/maintenance/", r"404 No service |500 Unknown service ", r"404 Unknown service ID "),
+    (r"PUT agent/check/register", r"500 ServiceID .* does not exist", r"404 ServiceID .* does not exist"),
+    (r"PUT agent/", r"400 Invalid check: Interval must be > 0", r"400 Invalid check: Interval must be > 0"),
+    (r"GET acl/policy/", r"403 ACL not found", r"404 Requested policy does not exist: ACL not found"),
+    (r"GET acl/role/", r"404 $", r"404 Requested role does not exist: ACL not found"),
+    (r"GET acl/token/", r"403 ACL not found", r"403 token does not exist: ACL not found"),
+    (r"DELETE acl/", r"200 True", r"404 Cannot find \w+ to delete"),
+)
+"""Patterns for a request, for the status and text of 1.7, and for those of 1.20."""
 
 
 @dataclass(frozen=True)
@@ -40,11 +61,33 @@ class Outcome:
     headers: tuple[str, ...]
 
 
+def _without_additions(value: Any) -> Any:
+    """Remove the new fields, the built-in read-only policy and the details of denials from a body."""
+    if isinstance(value, str):
+        return re.sub(r"(?<=^Permission denied): .* lacks permission .*", "", value)
+    if isinstance(value, list):
+        items = map(_without_additions, value)
+        return [
+            item for item in items if not (isinstance(item, dict) and item.get("Name") == "builtin/global-read-only")
+        ]
+    if not isinstance(value, dict):
+        return value
+    added = [name for marker, names in _ADDED_FIELDS.items() if marker in value for name in names]
+    return {name: _without_additions(item) for name, item in value.items() if name not in added}
+
+
+def _differs_in_changed_error(request: Request, consul: Outcome, quorate: Outcome) -> bool:
+    texts = str(request), f"{consul.status} {consul.body}", f"{quorate.status} {quorate.body}"
+    return any(all(map(re.match, patterns, texts)) for patterns in _CHANGED_ERRORS)
+
+
 def _differs_in_unchanged_keys(request: Request, consul: Outcome, quorate: Outcome) -> bool:
     """Consul 1.7 reports a transaction's index for a key that it rewrote unchanged, although it does not store it."""
     if request.path != "txn" or not consul.status == quorate.status == 200:
         return False
-    expected, actual = ([result["KV"] for result in outcome.body["Results"]] for outcome in (consul, quorate))
+    expected, actual = (
+        [row for result in outcome.body["Results"] for row in result.values()] for outcome in (consul, quorate)
+    )
     return len(expected) == len(actual) and all(
         {**theirs, "ModifyIndex": min(theirs["ModifyIndex"], ours["ModifyIndex"])} == ours
         for theirs, ours in zip(expected, actual, strict=True)
@@ -70,11 +113,7 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
         and consul.status == quorate.status == 500
         and bool(_MISSING_ACL_OBJECT.match(quorate.body))
     ),
-    "an unknown service or check gets the same response with and without ACLs": lambda request, consul, quorate: (
-        consul.status == 500
-        and consul.body.startswith(("Unknown service ", "Unknown check "))
-        and (quorate.status >= 400 or "/deregister/" in request.path)
-    ),
+    "Consul 1.20 has another status or text": _differs_in_changed_error,
     "an invalid number is a client error": lambda request, consul, quorate: (
         (consul.status, quorate.status) == (500, 400) and "strconv.ParseUint" in consul.body
     ),
@@ -113,7 +152,13 @@ class Side:
             entries = self.agent.get(f"kv/{match[1]}")
             return str(entries[0]["ModifyIndex"] if entries else 0)
 
+        def row_index(match: re.Match[str]) -> str:
+            kind, node, id_ = match.groups()
+            results = self.agent.call("PUT", "txn", [catalog_operation(kind, "get", node, id_)]).body["Results"]
+            return str(results[0][kind]["ModifyIndex"] if results else 0)
+
         text = re.sub(r"\$S(\d+)", lambda match: self.sessions[int(match[1])], text.replace("$AGENT", self.name))
+        text = re.sub(r"\$ROW\((\w+) (\S+) (\S+?)\)", row_index, text)
         text = re.sub(r"\$ID\((.*?)\)", lambda match: self._acl_ids.get(match[1], UNKNOWN_ID), text)
         return re.sub(r"\$INDEX\((.*?)\)", modify_index, text)
 
@@ -159,7 +204,7 @@ class Side:
         return response, has_changed or after.index != before.index
 
     def outcome(self, request: Request, response: Response) -> Outcome:
-        body = self._normalize(response.body)
+        body = self._normalize(response.body if self.is_reference else _without_additions(response.body))
         if _UNORDERED.match(request.path) and isinstance(body, list):
             body.sort(key=lambda item: item.get("ID") or item["AccessorID"])
         if request.path.endswith("?passing") and isinstance(body, list):  # Consul's filter reorders the instances.
@@ -221,10 +266,12 @@ class Comparison:
         """
         if write.path.startswith(("acl/policy", "acl/role")) and read.path.startswith(("acl/role", "acl/token")):
             return True
-        if not write.path.startswith(("catalog/", "agent/")) or not read.path.startswith(("catalog/", "health/")):
+        if not write.path.startswith(("catalog/", "agent/", "txn")) or not read.path.startswith(
+            ("catalog/", "health/")
+        ):
             return False
         is_listing = read.path.startswith(("catalog/services", "health/state/", "health/checks/"))
-        return (is_listing and write.path == "catalog/register") or not self.sides[0].call(read).body
+        return (is_listing and write.path in ("catalog/register", "txn")) or not self.sides[0].call(read).body
 
     def _compare(self, request: Request, responses: Sequence[Response]) -> None:
         expected, actual = (side.outcome(request, r) for side, r in zip(self.sides, responses, strict=True))

@@ -1,12 +1,11 @@
 """A pytest plugin that replaces the Docker fixtures of py-consul's test suite. No assertion is changed.
 
-Every test gets a new server, of the kind that the environment variable CONSUL_SERVER names: `consul` or `quorate`.
+Every test gets a new Quorate server.
 """
 
 from __future__ import annotations
 
 import importlib
-import os
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.support.consul.servers import SERVERS, Agent
+from tests.support.consul.servers import Agent, quorate_server
 
 SHORT_SLEEP_S = 0.15
 SLEEP_FACTOR = 20
@@ -54,7 +53,7 @@ def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
 
 @pytest.fixture
 def consul_instance(tmp_path: Path) -> Iterator[Instance]:
-    with SERVERS[os.environ["CONSUL_SERVER"]](tmp_path) as agent:
+    with quorate_server(tmp_path) as agent:
         yield _describe(agent)
 
 
@@ -66,5 +65,5 @@ def consul_port(consul_instance: Instance) -> Instance:
 @pytest.fixture
 def acl_consul_instance(tmp_path: Path) -> Iterator[tuple[Instance, str]]:
     token = str(uuid.uuid4())
-    with SERVERS[os.environ["CONSUL_SERVER"]](tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
+    with quorate_server(tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
         yield _describe(agent), token

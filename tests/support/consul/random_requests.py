@@ -2,7 +2,7 @@
 
 A request names values that differ between servers with placeholders: `$AGENT` is the agent's node name, `$S3` is the ID
 of the fourth session that was created, `$INDEX(key)` is the current ModifyIndex of a key, and `$ID(name)` is the ID of
-an ACL policy or role.
+an ACL policy or role. `$ROW(kind node id)` is the current ModifyIndex of a node, service or check.
 """
 
 from __future__ import annotations
@@ -51,6 +51,13 @@ def get(path: str) -> Request:
 
 def put(path: str, body: object = None) -> Request:
     return Request("PUT", path, body if body is None or isinstance(body, str) else json.dumps(body))
+
+
+def catalog_operation(kind: str, verb: str, node: str, id_: str = "", **fields: Any) -> dict[str, Any]:
+    """Return an operation of a transaction on a Node, Service or Check. The instance `web-2` belongs to `web`."""
+    if kind == "Service":
+        return {kind: {"Verb": verb, "Node": node, kind: {"ID": id_, "Service": id_.partition("-")[0], **fields}}}
+    return {kind: {"Verb": verb, kind: {"Node": node, **({"CheckID": id_} if kind == "Check" else {}), **fields}}}
 
 
 class RequestGenerator:
@@ -149,6 +156,23 @@ class RequestGenerator:
             check["ServiceID"] = {"c2": "web", "c3": "db"}[check_id]
         body = self._some(Service=[service], Check=[check], NodeMeta=[{"rack": "1"}], SkipNodeUpdate=[True])
         return put("catalog/register", {"Node": node, "Address": choose(["10.0.0.1"] * 3 + ["10.0.0.2"]), **body})
+
+    def catalog_transaction(self) -> Request:
+        choose = self.random.choice
+        node, service_id, check_id = choose(NODES), choose(SERVICE_IDS), choose(CHECK_IDS)
+        owner = {"c1": "", "c2": "web", "c3": "db"}[check_id]
+        rows: list[tuple[str, str, dict[str, Any]]] = [
+            ("Node", node, {"Address": choose(["10.0.0.1", "10.0.0.2"])}),
+            ("Service", service_id, self._service_fields(service_id)),
+            ("Check", check_id, {"Name": "check", "Status": choose(STATUSES), "ServiceID": owner}),
+        ]
+        operations = []
+        for kind, id_, fields in [row for row in rows if self.random.random() < 0.5] or rows:
+            verb = choose(["set", "set", "set", "cas", "get", "delete", "delete-cas"])
+            if verb.endswith("cas"):
+                fields["ModifyIndex"] = choose([0, 999999, *2 * [f"<$ROW({kind} {node} {id_})>"]])
+            operations.append(catalog_operation(kind, verb, node, id_, **fields))
+        return put("txn", json.dumps(operations).replace('"<', "").replace('>"', ""))
 
     def local_read(self) -> Request:
         return get("agent/" + self.random.choice(["services", "checks", f"service/{self.random.choice(SERVICE_IDS)}"]))

@@ -56,7 +56,7 @@ def test_bootstrap_succeeds_once() -> None:
     cluster = Cluster(settings=ConsulConfig(acl_enabled=True))
     secret = cluster.put("/v1/acl/bootstrap").json["SecretID"]
     assert cluster.put("/v1/acl/bootstrap", node=1).status == 403
-    assert cluster.put("/v1/kv/a").text == "Permission denied"
+    assert cluster.put("/v1/kv/a").text.startswith("Permission denied: anonymous token lacks")
     assert cluster.put("/v1/kv/a?token=unknown").text == "ACL not found"
     assert cluster.put(f"/v1/kv/a?token={secret}", node=1).json is True
     assert cluster.put("/v1/kv/a", node=2, headers={"authorization": f"Bearer {secret}"}).json is True

@@ -25,7 +25,7 @@ READ_ALL = {"acl": "read", "operator": "read"} | {
     for resource in ("agent", "event", "key", "node", "service", "session")
 }
 
-PUBLIC = ["GET catalog/datacenters", "GET status/leader", "GET status/peers", "GET acl/token/self"]
+PUBLIC = ["GET catalog/datacenters", "GET status/leader", "GET status/peers", "GET acl/token/self", "GET agent/version"]
 FILTERED = [
     "GET agent/checks",
     "GET agent/members",
@@ -54,14 +54,21 @@ READS = [
     "GET acl/role/ROLE",
     "GET acl/role/name/classified",
     "GET acl/roles",
+    "GET acl/templated-policies",
+    "GET acl/templated-policy/name/builtin/dns",
+    "POST acl/templated-policy/preview/builtin/dns",
+    f"GET acl/token/{ID}?expanded=true",
     f"GET acl/token/{ID}",
     "GET acl/tokens",
     "GET agent/health/service/id/classified",
     "GET agent/health/service/name/classified",
+    "GET agent/metrics",
     "GET agent/self",
     "GET agent/service/classified",
     "GET kv/classified",
     "GET operator/autopilot/health",
+    "GET operator/autopilot/state",
+    "GET operator/usage",
     "GET operator/raft/configuration",
 ]
 STREAMS = ["GET agent/monitor?loglevel=err"]
@@ -163,16 +170,26 @@ def test_lists_are_filtered(node: Fixture) -> None:
         assert hidden in ("", "[]", "{}", "null", '{"Node":null,"Services":null}'), call
 
 
+def test_only_a_caller_with_a_token_learns_that_a_list_was_filtered(node: Fixture) -> None:
+    for call in FILTERED:
+        target = "/v1/" + call.split()[1].replace("SESSION", node.ids["SESSION"])
+        for secret, expected in ((node.nothing, "true"), (node.reader, None), ("", None), ("anonymous", None)):
+            reply = node.cluster.get(target, headers={"x-consul-token": secret})
+            assert reply.headers.get("x-consul-results-filtered-by-acls") == expected, call
+
+
 def test_reads_need_a_rule(node: Fixture) -> None:
     for call in READS:
-        assert node.send(call, node.nothing) == (403, "Permission denied"), call
+        status, text = node.send(call, node.nothing)
+        assert status == 403 and text.startswith("Permission denied: token with AccessorID"), call
         status, text = node.send(call, node.reader)
         assert status == 200 and ROOT_SECRET not in text, call
 
 
 def test_streams_need_a_rule(node: Fixture) -> None:
     for call in STREAMS:
-        assert node.send(call, node.nothing) == (403, "Permission denied"), call
+        status, text = node.send(call, node.nothing)
+        assert status == 403 and text.startswith("Permission denied: token with AccessorID"), call
 
 
 def test_unsupported_requests_are_refused(node: Fixture) -> None:

@@ -25,10 +25,10 @@ CURRENT_CLIENT_BODIES: dict[str, Any] = {
     },
     "catalog/deregister": {"Node": "n1", **TENANCY},
     "session/create": TENANCY,
-    "txn": [{"KV": {"Verb": "set", "Key": "a", **TENANCY}, "Node": None, "Service": None, "Check": None}],
+    "txn": [{"KV": {"Verb": "set", "Key": "a", **TENANCY}, "Session": None}],
     "acl/policy": {"Name": "p", **TENANCY},
-    "acl/role": {"Name": "r", "TemplatedPolicies": [], **TENANCY},
-    "acl/token": {"TemplatedPolicies": None, "AuthMethod": "", **TENANCY},
+    "acl/role": {"Name": "r", **TENANCY},
+    "acl/token": {"AuthMethod": "", **TENANCY},
 }
 """Every empty value in these bodies is that of an unsupported field."""
 

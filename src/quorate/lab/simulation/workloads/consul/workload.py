@@ -12,6 +12,7 @@ from quorate.lab.checking.models import KV
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.operator import members_of
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.workloads.consul.catalog_transactions import use_catalog_transaction
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory
 from quorate.lab.simulation.workloads.consul.client import WorkloadClient, describe_http
 from quorate.lab.simulation.workloads.consul.heartbeats import send_heartbeats
@@ -36,6 +37,7 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         check_and_set: 2.0,
         use_transaction: 1.5,
         use_pair: 1.5,
+        use_catalog_transaction: 1.0,
         use_session: 0.05,
         use_lock: 0.1,
         fail_bound_check: 0.2,
@@ -136,7 +138,7 @@ CONSUL: Final = SimulatedService(
     clients_can_restart=False,
     required_coverage=(
         *("get", "put", "delete", "cas", "cas conflicts", "txns succeeded", "txns failed", "unknown outcomes"),
-        *("default reads", "consistent reads", "stale reads"),
+        *("default reads", "consistent reads", "stale reads", "catalog txns succeeded", "catalog txns failed"),
         *("sessions renewed", "sessions expired", "sessions destroyed", "sessions ended by checks"),
         *("locks acquired", "locks released", "held locks refused", "free locks refused"),
         *("fenced writes accepted", "fenced writes rejected", "heartbeats verified"),
