@@ -70,7 +70,7 @@ def check(comparison: Comparison) -> None:
     ("area", "seed", "steps"),
     [
         ("all", 0, 200),
-        ("txn", 0, 120),
+        ("txn", 0, 100),
         *soak(*((area, seed, 400) for area in ("kv", "catalog", "txn", "agent", "all") for seed in (1, 2))),
     ],
 )

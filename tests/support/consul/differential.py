@@ -114,6 +114,11 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
         and bool(_MISSING_ACL_OBJECT.match(quorate.body))
     ),
     "Consul 1.20 has another status or text": _differs_in_changed_error,
+    "deregistering an unknown ID needs access to its node": lambda request, consul, quorate: (
+        request.path == "catalog/deregister"
+        and (consul.status, quorate.status) == (500, 403)
+        and consul.body.startswith(("Unknown service ", "Unknown check "))
+    ),
     "an invalid number is a client error": lambda request, consul, quorate: (
         (consul.status, quorate.status) == (500, 400) and "strconv.ParseUint" in consul.body
     ),
@@ -229,6 +234,8 @@ class Side:
             fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}
         if fields.get("Node") == self.name and "CheckID" in fields:
             fields.pop("ModifyIndex", None)  # Consul's anti-entropy rewrites an agent's checks at random times.
+        for name in fields.keys() & {"Tags", "ServiceTags"}:
+            fields[name] = fields[name] or []  # Consul has null instead in the results of transactions.
         for name in ("CreateIndex", "ModifyIndex"):
             if name in fields:
                 fields[name] = self._steps_by_index.setdefault(fields[name], self.step)

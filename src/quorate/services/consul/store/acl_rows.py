@@ -150,20 +150,15 @@ def format_rules(rules: Iterable[Rule]) -> str:
     )
 
 
-def _builtin_policy(policy_id: str, name: str, access: str, scope: str) -> tuple[str, Policy]:
+def _builtin_policy(policy_id: str, name: str, access: str, scope: str) -> Policy:
     rules = tuple(Rule(resource, "", True, access) for resource in SINGLE_RESOURCES + NAMED_RESOURCES)
     description = f"Builtin Policy that grants unlimited {scope}"
-    return policy_id, Policy(policy_id, name, description, format_rules(rules), rules, create_index=1, modify_index=1)
+    return Policy(policy_id, name, description, format_rules(rules), rules, create_index=1, modify_index=1)
 
 
-BUILTIN_POLICIES: Final = MappingProxyType(
-    dict(
-        [
-            _builtin_policy(MANAGEMENT_POLICY_ID, "global-management", "write", "access"),
-            _builtin_policy(READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access"),
-        ]
-    )
-)
+MANAGEMENT_POLICY: Final = _builtin_policy(MANAGEMENT_POLICY_ID, "global-management", "write", "access")
+READ_ONLY_POLICY: Final = _builtin_policy(READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access")
+BUILTIN_POLICIES: Final = MappingProxyType({policy.id: policy for policy in (MANAGEMENT_POLICY, READ_ONLY_POLICY)})
 ANONYMOUS_TOKEN: Final = Token(ANONYMOUS_ID, ANONYMOUS_SECRET, "Anonymous Token", create_index=1, modify_index=1)
 
 _decode_token: Final = msgspec.msgpack.Decoder(Token).decode
