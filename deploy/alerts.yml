@@ -246,6 +246,14 @@ groups:
           summary: "Tasks failed permanently in cluster {{ $labels.cluster }}"
           description: "Run `quorate task list --state failed`, and retry or cancel them."
           runbook: docs/guides/object-tasks.md#failed-tasks
+      - alert: QuorateConsulAgentsFailed
+        expr: max by (cluster) (quorate_failed_client_agents) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Failed Consul agents in cluster {{ $labels.cluster }}: {{ $value }}"
+          description: "Their services are critical, and their sessions have ended. Run `consul members` to find the hosts."
+          runbook: docs/operations/troubleshoot.md#a-consul-agent-has-failed
       - alert: QuorateMembershipChangeStuck
         expr: max by (cluster) (quorate_membership_pending_groups) > 0
         for: 15m

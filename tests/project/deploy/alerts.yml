@@ -16,6 +16,23 @@ tests:
         exp_samples: [{labels: '{alertname="QuorateDeadLetters"}', value: 1}]
       - {expr: 'ALERTS{alertname="QuorateDeadLetters"}', eval_time: 250s, exp_samples: []}
 
+  - name: Two servers report an agent whose host reboots, and then two agents that fail from minute 5 to minute 15
+    interval: 1m
+    input_series:
+      - {series: 'quorate_failed_client_agents{cluster="shop", instance="db0"}', values: "1x3 0 2x9 0x2"}
+      - {series: 'quorate_failed_client_agents{cluster="shop", instance="db1"}', values: "1x3 0 2x9 0x2"}
+    alert_rule_test:
+      - {alertname: QuorateConsulAgentsFailed, eval_time: 3m, exp_alerts: []}
+      - alertname: QuorateConsulAgentsFailed
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {cluster: shop, severity: warning}
+            exp_annotations:
+              summary: "Failed Consul agents in cluster shop: 2"
+              description: "Their services are critical, and their sessions have ended. Run `consul members` to find the hosts."
+              runbook: docs/operations/troubleshoot.md#a-consul-agent-has-failed
+      - {alertname: QuorateConsulAgentsFailed, eval_time: 16m, exp_alerts: []}
+
   - name: One of three nodes is stopped after 100 s, another after 300 s, and the last after 500 s
     interval: 10s
     input_series:

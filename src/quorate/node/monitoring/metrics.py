@@ -157,8 +157,13 @@ _BACKUP_GAUGES: Final = MappingProxyType(
 # Statistics that all stores and frontends share. The others are exported as `quorate_service_value`.
 _SUMMARY_GAUGES: Final = MappingProxyType(
     {
+        "client_agents": ("client_agents", "Consul client agents in the whole cluster, including failed ones."),
         "connections": ("connections", "Client connections to this node."),
         "dead_letters": ("dead_letters", "Tasks that failed permanently and were not retried or cancelled."),
+        "failed_client_agents": (
+            "failed_client_agents",
+            "Consul client agents in the whole cluster that have stopped sending heartbeats without leaving.",
+        ),
         "in_flight": ("requests_in_flight", "Client requests on this node that are waiting for a response."),
         "oldest_prepared_deadline_s": (
             "prepared_deadline_timestamp_seconds",
