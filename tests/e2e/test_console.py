@@ -24,6 +24,7 @@ import quorate
 from quorate.node.config.config import render_config
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
+from tests.support.consul.client_agents import client_agent
 from tests.support.consul_http import call_consul
 from tests.support.e2e import bank
 from tests.support.e2e.cart_cluster import call, start_cluster, start_nodes
@@ -653,6 +654,42 @@ def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: l
     operator.get_by_role("dialog").get_by_role("button", name="Release lock").click()
     playwright.expect(operator.locator(".line", has_text="deployer")).to_have_count(0)
     assert operator.locator("img[src=x]").count() == 0 and not errors
+
+
+def test_consul_agents(up: UpCommand, operator: Page, errors: list[object], tmp_path: Path) -> None:
+    with client_agent(tmp_path / "shop-1", [f"127.0.0.1:{up.ports['consul']}"], advertise_addr="10.0.1.1") as agent:
+        agent.wait_until_joined()
+        service = {"Name": "cart", "Check": {"Name": XSS_PAYLOAD, "TTL": "1h"}}
+        call_consul(agent.api.address, "PUT", "agent/service/register", service)
+        call_consul(agent.api.address, "PUT", "agent/check/warn/service:cart?note=secret")
+        rows = operator.locator(".agents tbody tr")
+        for language, texts in (
+            ("zh", ("代理", "服务器", "客户端", "在线")),
+            ("en", ("Agents", "Server", "Client", "alive")),
+        ):
+            title, server, *cells = texts
+            operator.locator("header select").select_option(language)
+            operator.get_by_role("link", name=title, exact=True).click()
+            rows.first.get_by_text("secret").wait_for()
+            playwright.expect(rows.first.locator("> *")).to_contain_text(
+                ["shop-1", "10.0.1.1", *cells, "cart", XSS_PAYLOAD]
+            )
+            playwright.expect(rows.filter(has_text=server)).to_have_count(3)
+    operator.get_by_role("searchbox").fill("商店")
+    operator.get_by_text("No matching agents.").wait_for()
+    operator.get_by_role("searchbox").fill("SHOP")
+    operator.get_by_role("heading", name="1 agent").wait_for()
+    rows.get_by_text("failed", exact=True).wait_for(timeout=90_000)
+    assert operator.locator("img[src=x]").count() == 0 and not errors
+
+    def observe(path: str) -> str:
+        headers = {"authorization": f"Bearer {(up.data / 'observers').read_text().split()[-1]}"}
+        return operator.request.get(f"http://127.0.0.1:{up.ports['admin']}{path}", headers=headers).text()
+
+    view = observe("/-/data?service=consul&view=agents")
+    assert "warning" in view and "secret" not in view
+    samples = {f'quorate_{name}{{service="consul"}} 1.0' for name in ("client_agents", "failed_client_agents")}
+    eventually(lambda: samples <= set(observe("/metrics").splitlines()), "the metrics count the failed agent")
 
 
 def start_cluster_in_zones(make_cluster: MakeCluster, directory: Path) -> Cluster:

@@ -163,7 +163,9 @@ class Console:
             return rejection
         if request.path == "/-/data":
             query = read_query(request, _VIEW_PARAMETERS)
-            if (view := query.get("view")) != "entries":
+            if (view := query.get("view")) == "agents":
+                read_query(request, ("service", "view", "search"))
+            elif view != "entries":
                 read_query(request, ("service", "view", "path") if view == "item" else ("service", "view"))
             return self._get_view(query, caller.permission >= Permission.WRITE)
         read_query(request)
@@ -261,6 +263,8 @@ class Console:
                 result = browser.sessions()
             case "services" if isinstance(browser, CatalogBrowser):
                 result = browser.catalog(include_values)
+            case "agents" if isinstance(browser, CatalogBrowser):
+                result = browser.agents(search, include_values)
             case _:
                 raise BadRequestError(f"unknown view {view!r}: expected entries, item, locks or sessions")
         try:

@@ -27,6 +27,9 @@ MAX_KEYS_PER_SESSION: Final = 20
 """Maximum number of keys that are listed for one session."""
 MAX_SERVICES: Final = 200
 MAX_INSTANCES_PER_SERVICE: Final = 25
+MAX_AGENTS: Final = 100
+MAX_SERVICES_PER_AGENT: Final = 10
+MAX_CHECKS_PER_AGENT: Final = 5
 
 HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
 KEY_CHANGED: Final = "the key was changed or deleted after it was shown, so this value was not saved"
@@ -139,7 +142,7 @@ class SessionOverview(msgspec.Struct):
 
 
 class CheckView(msgspec.Struct):
-    """A health check, as the console's Services view shows it."""
+    """A health check, as the console's Services and Agents views show it."""
 
     name: str
     status: str
@@ -177,6 +180,31 @@ class CatalogOverview(msgspec.Struct):
     """Up to `MAX_SERVICES` services, the least healthy first."""
     count: int
     """Total number of services, including those that are not listed."""
+
+
+class AgentView(msgspec.Struct):
+    """A server or client agent, as the console's Agents view shows it. Its text is not encoded."""
+
+    name: str
+    address: str
+    is_server: bool
+    is_alive: bool
+    services: list[str] = []
+    """The IDs of up to `MAX_SERVICES_PER_AGENT` instances."""
+    service_count: int = 0
+    failing_checks: list[CheckView] = []
+    """Up to `MAX_CHECKS_PER_AGENT` checks, the critical ones first."""
+    failing_check_count: int = 0
+
+
+class AgentOverview(msgspec.Struct):
+    """The agents that match a search, as the console's Agents view lists them."""
+
+    agents: list[AgentView] = []
+    """Up to `MAX_AGENTS` agents, the least healthy first."""
+    count: int = 0
+    """Total number of matching agents, including those that are not listed."""
+    failed_count: int = 0
 
 
 class DataUnavailable(Exception):
@@ -228,6 +256,10 @@ class CatalogBrowser(Protocol):
 
     async def catalog(self, with_output: bool) -> CatalogOverview:
         """Return the registered services. The output of their checks is included only if `with_output` is true."""
+        ...
+
+    async def agents(self, search: str, with_output: bool) -> AgentOverview:
+        """Return the agents whose name or address contains `search`, ignoring letter case."""
         ...
 
 

@@ -20,14 +20,19 @@ from quorate.services.common.browse import (
     HOLDER_CHANGED,
     KEY_CHANGED,
     KEY_EXISTS,
+    MAX_AGENTS,
+    MAX_CHECKS_PER_AGENT,
     MAX_CLAIMS_PER_QUEUE,
     MAX_INSTANCES_PER_SERVICE,
     MAX_KEYS_PER_SESSION,
     MAX_SERVICES,
+    MAX_SERVICES_PER_AGENT,
     MAX_SESSIONS,
     MAX_VALUE_BYTES,
     MAX_WAIT_QUEUES,
     PAGE_SIZE,
+    AgentOverview,
+    AgentView,
     CatalogOverview,
     ChangeInDoubt,
     CheckView,
@@ -252,14 +257,60 @@ class ConsulBrowser:
         checks: list[CheckView] = []
         for owner in ("", service.id):
             for check in catalog_rows.scan_checks(self._store, node.name, owner):
-                output = check.output[:MAX_OUTPUT_CHARS] if with_output else ""
-                view = CheckView(check.name or check.id, catalog_rows.worst_status([check]), output)
-                insort(checks, view, key=lambda each: _WORST_FIRST.index(each.status))
+                insort(checks, _describe_check(check, with_output), key=_rank_check)
                 del checks[MAX_DETAILS_PER_INSTANCE:]
                 await self._pace(4)
         tags = list(service.tags[:MAX_DETAILS_PER_INSTANCE])
         status = checks[0].status if checks else catalog_rows.PASSING
         return service.name, InstanceView(service.id, node.name, address, tags, status, checks)
+
+    async def agents(self, search: str, with_output: bool) -> AgentOverview:
+        """Rank every matching agent by its checks first, and then read the services of only those that are listed."""
+        overview, search = AgentOverview(), search.lower()
+        await self._pace()
+        for _, _, data in self._store.scan(catalog_rows.NODE_PREFIX):
+            node = catalog_rows.decode_node(data)
+            if node.is_agent and (search in node.name.lower() or search in node.address.lower()):
+                agent = await self._describe_agent(node, with_output)
+                overview.count += 1
+                overview.failed_count += not agent.is_alive
+                insort(overview.agents, agent, key=_rank_agent)
+                del overview.agents[MAX_AGENTS:]
+            await self._pace(ITEM_WORK)
+        for agent in overview.agents:
+            prefix = catalog_rows.make_key(catalog_rows.SERVICE_PREFIX, agent.name)
+            agent.service_count = self._store.count(prefix)
+            for _, _, data in islice(self._store.scan(prefix), MAX_SERVICES_PER_AGENT):
+                agent.services.append(catalog_rows.decode_service(data).id)
+                await self._pace(4)
+        return overview
+
+    async def _describe_agent(self, node: catalog_rows.Node, with_output: bool) -> AgentView:
+        """Return the view of an agent, without its services."""
+        is_alive = catalog_rows.is_alive(self._store.table, node.name)
+        agent = AgentView(node.name, node.address, not node.is_client, is_alive)
+        for _, _, data in self._store.scan(catalog_rows.make_key(catalog_rows.CHECK_PREFIX, node.name)):
+            check = _describe_check(catalog_rows.decode_check(data), with_output)
+            if check.status != catalog_rows.PASSING:
+                agent.failing_check_count += 1
+                insort(agent.failing_checks, check, key=_rank_check)
+                del agent.failing_checks[MAX_CHECKS_PER_AGENT:]
+            await self._pace(4)
+        return agent
+
+
+def _describe_check(check: catalog_rows.Check, with_output: bool) -> CheckView:
+    output = check.output[:MAX_OUTPUT_CHARS] if with_output else ""
+    return CheckView(check.name or check.id, catalog_rows.worst_status([check]), output)
+
+
+def _rank_check(check: CheckView) -> int:
+    return _WORST_FIRST.index(check.status)
+
+
+def _rank_agent(agent: AgentView) -> tuple[bool, int, bool]:
+    """Order failed agents first, then those with failing checks, and then the servers."""
+    return agent.is_alive, min(map(_rank_check, agent.failing_checks), default=len(_WORST_FIRST)), not agent.is_server
 
 
 def _describe_lock(claim: ClaimView) -> WaitQueueView:

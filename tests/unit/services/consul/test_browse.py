@@ -4,8 +4,19 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, MAX_INSTANCES_PER_SERVICE, PAGE_SIZE
+from quorate.services.common.browse import (
+    HOLDER_CHANGED,
+    KEY_CHANGED,
+    KEY_EXISTS,
+    MAX_AGENTS,
+    MAX_CHECKS_PER_AGENT,
+    MAX_INSTANCES_PER_SERVICE,
+    MAX_SERVICES_PER_AGENT,
+    PAGE_SIZE,
+)
 from quorate.services.consul.browse import ConsulBrowser
+from quorate.services.consul.store.catalog import RegisterClientAgent, SetAgentHealth
+from quorate.services.consul.store.catalog_rows import Node
 from tests.support.consul_cluster import Cluster
 
 
@@ -68,3 +79,28 @@ def test_least_healthy_instances_are_listed_and_output_is_hidden_from_observers(
         assert len(web.instances) == MAX_INSTANCES_PER_SERVICE
         first = web.instances[0]
         assert (first.node, first.address, first.checks[0].output) == ("vm9", "[::1]:80", output)
+
+
+def test_least_healthy_of_a_thousand_agents_are_listed_and_the_others_can_be_searched() -> None:
+    cluster, browser = start()
+    submit = cluster.frontend(0).backend.submit
+
+    async def register() -> None:
+        nodes = [Node(f"Host-{number}", f"fd00::{number}") for number in range(1_000)]
+        await asyncio.gather(*[submit(RegisterClientAgent(node, 0)) for node in nodes])
+        await submit(SetAgentHealth("Host-999", is_alive=False))
+
+    cluster.run(0, register())
+    cluster.put("/v1/catalog/register", {"Node": "without-agent", "Address": "::1"})
+    for number in range(20):
+        check = {"Name": f"check-{number}", "Status": "critical" if number == 9 else "warning"}
+        body = {"Node": "Host-99", "Address": "::1", "Service": {"Service": f"web-{number}"}, "Check": check}
+        cluster.put("/v1/catalog/register", body)
+    overview = cluster.run(0, browser.agents("", with_output=False))
+    assert (len(overview.agents), overview.count, overview.failed_count) == (MAX_AGENTS, 1_000, 1)
+    assert [agent.name for agent in overview.agents[:3]] == ["Host-999", "Host-99", "Host-0"]
+    busy = overview.agents[1]
+    assert (len(busy.services), len(busy.failing_checks)) == (MAX_SERVICES_PER_AGENT, MAX_CHECKS_PER_AGENT)
+    assert (busy.service_count, busy.failing_check_count, busy.failing_checks[0].name) == (20, 20, "check-9")
+    for search in ("hOST-777", "::777"):
+        assert [each.name for each in cluster.run(0, browser.agents(search, with_output=False)).agents] == ["Host-777"]

@@ -1,5 +1,6 @@
 // Console entry point: renders the header, the connection alert and one of the views whenever `state` changes.
 
+import { showAgents } from "./agents.js";
 import { $, make, update } from "./base.js";
 import { showCluster } from "./cluster.js";
 import { showData } from "./data.js";
@@ -13,8 +14,8 @@ import { scheduleRender, canModify, localReport, setRenderer, state } from "./st
 import { hasTasks, showTasks } from "./tasks.js";
 import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
 
-const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, data: showData, locks: showLocks, tasks: showTasks, sessions: showSessions };
-const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog, tasks: hasTasks };
+const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, agents: showAgents, data: showData, locks: showLocks, tasks: showTasks, sessions: showSessions };
+const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog, agents: hasCatalog, tasks: hasTasks };
 const LOGIN_LINK = /^#[\w-]{40}$/;
 const SCHEMES = ["auto", "light", "dark"];
 

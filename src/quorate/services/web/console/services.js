@@ -5,16 +5,18 @@ import { fetchView } from "./fresh.js";
 import { canModify, scheduleRender, services } from "./state.js";
 import { number, t } from "./words.js";
 
-const CATALOG_SERVICE = "consul";
+export const CATALOG_SERVICE = "consul";
 const COLORS = { critical: "bad", warning: "warn", passing: "good" };
 const COLUMNS = ["instance", "member", "address", "tags", "checks"];
 let onlyUnhealthy = false;
 
 export const hasCatalog = () => services().includes(CATALOG_SERVICE);
 
-const statusChip = (status, text) => make("span", { className: `chip health ${COLORS[status]}` }, text);
+export const disabledHint = () => make("div", { className: "card hint" }, make("p", {}, t("services.disabled")), make("pre", { className: "command" }, "quorate service enable consul"));
 
-function checkItem(check) {
+export const statusChip = (status, text) => make("span", { className: `chip health ${COLORS[status]}` }, text);
+
+export function checkItem(check) {
   const showsOutput = check.status !== "passing" && check.output;
   return make("li", {}, statusChip(check.status, t(`health.${check.status}`)), " ", check.name, showsOutput && make("small", { className: "quiet mono" }, check.output));
 }
@@ -44,7 +46,7 @@ function card({ name, counts, instances }) {
 
 export function showServices() {
   const title = make("h1", {}, t("view.services"));
-  if (!hasCatalog()) return make("section", { className: "catalog" }, title, make("div", { className: "card hint" }, make("p", {}, t("services.disabled")), make("pre", { className: "command" }, "quorate service enable consul")));
+  if (!hasCatalog()) return make("section", { className: "catalog" }, title, disabledHint());
   const catalog = fetchView("services", [CATALOG_SERVICE], canModify() ? "change" : "look")[CATALOG_SERVICE];
   const shown = (catalog?.services ?? []).filter(({ counts }) => !onlyUnhealthy || counts.warning || counts.critical);
   const tab = (value, label) => make("button", { type: "button", "aria-pressed": String(value === onlyUnhealthy), onclick: () => ((onlyUnhealthy = value), scheduleRender()) }, label);
