@@ -127,6 +127,7 @@ nav:
       - operations/index.md
       - operations/deploy.md
       - operations/kubernetes.md
+      - operations/deploy-consul-agents.md
       - operations/tls.md
       - operations/access-control.md
       - operations/outbound.md

@@ -9,6 +9,9 @@ resources:
   - disruption-budget.yaml
   - network-policy.yaml
 
+# For Consul agents: see docs/operations/deploy-consul-agents.md.
+# components: [consul]
+
 labels:
   - includeSelectors: true
     pairs:

@@ -1,4 +1,4 @@
-"""Tests the Kubernetes manifests and the Compose file, following docs/operations/kubernetes.md."""
+"""Tests the Kubernetes manifests, the Compose file and the agent's unit, following their pages in docs/operations."""
 
 from __future__ import annotations
 
@@ -6,20 +6,25 @@ import json
 import os
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 import threading
 import uuid
 from functools import partial
 from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
 import yaml
 
 import quorate
+from tests.support.consul_http import call_consul
 from tests.support.e2e.cluster import eventually, running
 from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
+from tests.support.e2e.daemon_set import HOST_IP, NODE_NAME, DaemonSet
 from tests.support.e2e.kubernetes import ApiError, ApiServer
 from tests.support.e2e.stateful_set import TIMEOUT_S, StatefulSet, render
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -29,21 +34,29 @@ from tests.support.programs import require_program
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
+AGENT_MANIFESTS = MANIFESTS / "consul-agents"
 SERVICE = "quorate.quorate.svc"
 
 
+def copy_manifests(directory: Path, *, with_consul: bool) -> Path:
+    manifests = Path(shutil.copytree(MANIFESTS, directory / "manifests"))
+    if with_consul:
+        edit(manifests / "kustomization.yaml", "# components:", "components:")
+    return manifests
+
+
 def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    objects = render(MANIFESTS)
+    objects = render(copy_manifests(tmp_path, with_consul=True))  # The component only adds to the base.
     require_program("kube-apiserver")
     [node] = make_cluster(1, services=("etcd",)).start().nodes
     # The controller that creates each namespace's service account does not run.
     flags = ["--disable-admission-plugins=ServiceAccount"]
     api = ApiServer(tmp_path / "api", [f"http://{node.config.listen['etcd']}"], flags)
 
-    def create(item: dict[str, object]) -> None:
+    def create(item: dict[str, object], namespace: str = "quorate") -> None:
         group = "api/v1" if item["apiVersion"] == "v1" else f"apis/{item['apiVersion']}"
         resource = f"{item['kind']}s".lower().replace("policys", "policies")
-        api.call("POST", f"/{group}/namespaces/quorate/{resource}?fieldValidation=Strict", item)
+        api.call("POST", f"/{group}/namespaces/{namespace}/{resource}?fieldValidation=Strict", item)
 
     try:
         api.start()
@@ -65,6 +78,10 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
             create({**pod, "spec": {**pod_spec, "misspelled": True}})
         create({**pod, "spec": pod_spec})
         create(yaml.safe_load((MANIFESTS / "maintenance-pod.yaml").read_text()))
+
+        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "quorate-agents"}})
+        for item in render(AGENT_MANIFESTS):
+            create(item, "quorate-agents")
     finally:
         api.close()
 
@@ -87,17 +104,32 @@ def test_network_policy_admits_the_documented_connections() -> None:
     assert sources["etcd"] == sources["zookeeper"] == [{"namespaceSelector": {}}], "Kustomize must add no label"
 
 
+def test_agent_manifests_match_those_of_the_servers(tmp_path: Path) -> None:
+    servers = {item["kind"]: item.get("spec") for item in render(copy_manifests(tmp_path, with_consul=True))}
+    agents = {item["kind"]: item for item in render(AGENT_MANIFESTS)}
+    namespace = {"matchLabels": {"kubernetes.io/metadata.name": agents["DaemonSet"]["metadata"]["namespace"]}}
+    [sources] = [rule["from"] for rule in servers["NetworkPolicy"]["ingress"] if {"port": 8500} in rule["ports"]]
+    assert sources == [{"namespaceSelector": namespace}]
+
+    policy, template = agents["NetworkPolicy"]["spec"], agents["DaemonSet"]["spec"]["template"]
+    [rule], [agent], [init] = policy["ingress"], template["spec"]["containers"], template["spec"]["initContainers"]
+    assert policy["podSelector"] == {"matchLabels": template["metadata"]["labels"]}
+    assert rule["from"] == [{"namespaceSelector": {"matchLabels": {"quorate-agent-access": "true"}}}]
+    assert rule["ports"] == [{"port": port["containerPort"], "protocol": port["protocol"]} for port in agent["ports"]]
+    assert agent["image"] == init["image"] == servers["StatefulSet"]["template"]["spec"]["containers"][0]["image"]
+
+
 def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None:
     require_program("kubectl")
     run_isolated(operate_pods, tmp_path)
 
 
-def install(directory: Path) -> tuple[StatefulSet, Path]:
+def install(directory: Path, *, with_consul: bool = False) -> tuple[StatefulSet, Path]:
     """Start the pods, and return them with their copy of the manifests."""
     page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
     shell(re.findall(r"# certs\.sh\n(.*?)```", page, re.DOTALL)[0])
-    manifests = Path(shutil.copytree(MANIFESTS, directory / "manifests"))
-    pods = StatefulSet(Network(directory), manifests, {"quorate-tls": directory / "tls"})
+    manifests = copy_manifests(directory, with_consul=with_consul)
+    pods = StatefulSet(Network(directory), manifests, {"quorate-tls": directory / "tls", "quorate-consul": directory})
     pods.start(0)
     assert not pods.probe(pods.pods[0], "readinessProbe")
     assert pods.spec["podManagementPolicy"] == "Parallel", "the first pod cannot become ready on its own"
@@ -295,6 +327,75 @@ def assert_greeting(pods: StatefulSet) -> None:
         pods.wait_until_ready(index)
     with quorate.Client(timeout=TIMEOUT_S) as client:
         assert client.get("greeting") is not None
+
+
+@pytest.mark.needs("dig")
+def test_agent_pod_keeps_its_lock_when_replaced_and_stays_live_without_servers(tmp_path: Path) -> None:
+    require_program("kubectl")
+    (tmp_path / "consul").symlink_to(require_program("consul"))
+    run_isolated(operate_agent_pod, tmp_path)
+
+
+def operate_agent_pod(directory: Path) -> None:
+    page = (ROOT / "docs" / "operations" / "deploy-consul-agents.md").read_text()
+    shell(re.findall(r"\$ (.*> management.token.*)", page)[0])
+    servers, _ = install(directory, with_consul=True)
+    eventually(partial(operate, servers, "service enable consul"), "Consul is enabled", TIMEOUT_S, 1)
+    [script] = re.findall(r"# agent-credentials\.sh\n(.*?)```", page, re.DOTALL)
+    subprocess.run([*servers.pods[0].enter_network, "sh", "-c", f"PATH=$PWD:$PATH\n{script}"], check=True)
+    agent = DaemonSet(servers.network, AGENT_MANIFESTS, {"quorate-agent": directory / "agent"})
+    management_token = Path("management.token").read_text()
+
+    def call(method: str, path: str, body: object = None, token: str = management_token) -> Any:
+        return call_consul(f"{agent.pod.address}:8500", method, path, body, token)
+
+    def has_joined() -> bool:
+        return agent.probe("readinessProbe") and call("GET", "agent/self")["Stats"]["agent"]["registered"] == "true"
+
+    agent.start()
+    eventually(has_joined, "the agent has joined", TIMEOUT_S, 0.2)
+    for path in ("kv/leader", "agent/leave", "acl/bootstrap"):
+        with pytest.raises(HTTPError, match="403"):
+            call("PUT", path, token="")
+    call("PUT", "agent/service/register", {"Name": "web"})
+    session = call("PUT", "session/create", {})["ID"]
+    assert call("PUT", f"kv/leader?acquire={session}")
+    node = call("GET", f"catalog/node/{NODE_NAME}")["Node"]
+
+    # The servers are paused, so that the agent's timeout does not depend on the speed of this machine.
+    agent.delete()
+    for server in servers.pods.values():
+        server.process.send_signal(signal.SIGSTOP)
+    agent.start()
+    assert not agent.probe("readinessProbe") and agent.probe("livenessProbe")
+    for server in servers.pods.values():
+        server.process.send_signal(signal.SIGCONT)
+    eventually(has_joined, "the new agent has joined", TIMEOUT_S, 0.2)
+    assert call("GET", f"catalog/node/{NODE_NAME}")["Node"] == node
+    assert call("GET", "kv/leader")[0]["Session"] == session
+    dig = f"dig +short -p 8600 @{agent.pod.address} web.service.consul"
+    eventually(lambda: subprocess.getoutput(dig) == HOST_IP, "the service resolves", TIMEOUT_S, 0.2)
+
+
+def test_commands_of_the_agent_unit_start_and_reload_an_agent(tmp_path: Path) -> None:
+    run_isolated(operate_agent_unit, tmp_path)
+
+
+def operate_agent_unit(directory: Path) -> None:
+    unit = (ROOT / "deploy" / "quorate-agent.service").read_text().replace("/opt/quorate/bin/", "")
+    start, *reload = re.findall(r"^Exec(?:Start|Reload)=(.*)", unit, re.MULTILINE)
+    [state] = re.findall(r"^StateDirectory=(.*)", unit, re.MULTILINE)
+    shell(f"mkdir config; install -d -m 700 -o {IMAGE_USER} state")
+    # A migrated host's files name Consul's data directory, which the unit's user cannot write to.
+    Path("config/consul.hcl").write_text('data_dir = "/opt/consul" client_addr = "0.0.0.0" retry_join = ["10.244.0.1"]')
+    mounts = {"/etc/consul.d": directory / "config", f"/var/lib/{state}": directory / "state"}
+    agent = Container(Network(directory), ContainerSpec("agent", ["sh", "-c", f"exec {start}"], {}, mounts))
+    eventually(lambda: "serving HTTP" in Path("agent.log").read_text(), "the agent has started", TIMEOUT_S)
+    for setting, is_valid in (("misspelled", False), ("name", True)):
+        Path("config/web.hcl").write_text(f'service {{ {setting} = "web" }}')
+        assert agent.execute(["sh", "-ec", "\n".join([f"MAINPID={agent.process.pid}", *reload])]) == is_valid
+    eventually(lambda: "web" in call_consul(f"{agent.address}:8500", "GET", "agent/services"), "it has reloaded")
+    agent.stop(TIMEOUT_S)
 
 
 def test_compose_services_form_a_cluster(tmp_path: Path) -> None:

@@ -7,9 +7,10 @@ import urllib.request
 from typing import Any
 
 
-def call_consul(address: str, method: str, path: str, body: object = None) -> Any:
+def call_consul(address: str, method: str, path: str, body: object = None, token: str = "") -> Any:
     """Send `body` as JSON to a path under /v1, and return the decoded response. Raises `HTTPError`."""
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://{address}/v1/{path}", data, method=method)
+    headers = {"X-Consul-Token": token} if token else {}
+    request = urllib.request.Request(f"http://{address}/v1/{path}", data, headers, method=method)
     with urllib.request.urlopen(request, timeout=30) as response:
         return json.loads(response.read() or "null")

@@ -70,13 +70,12 @@ def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("systemd-analyze")
-def test_systemd_unit_is_valid(tmp_path: Path) -> None:
-    unit = (DEPLOY / "quorate.service").read_text()
+@pytest.mark.parametrize("name", ["quorate.service", "quorate-agent.service"])
+def test_systemd_unit_is_valid(tmp_path: Path, name: str) -> None:
+    unit = (DEPLOY / name).read_text()
     assert "ExecStart=/opt/quorate/bin/quorate " in unit
-    (tmp_path / "quorate.service").write_text(unit.replace("/opt/quorate/bin/quorate", "/bin/true"))
-    result = subprocess.run(
-        ["systemd-analyze", "verify", "--man=no", tmp_path / "quorate.service"], capture_output=True, text=True
-    )
+    (tmp_path / name).write_text(unit.replace("/opt/quorate/bin/quorate", "/bin/true"))
+    result = subprocess.run(["systemd-analyze", "verify", "--man=no", tmp_path / name], capture_output=True, text=True)
     assert (result.returncode, result.stdout + result.stderr) == (0, "")
 
 

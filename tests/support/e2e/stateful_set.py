@@ -32,7 +32,7 @@ class StatefulSet:
     def __init__(self, network: Network, manifests: Path, secrets: dict[str, Path]) -> None:
         self.pods: dict[int, Container] = {}
         self._ready: set[int] = set()
-        self._network = network
+        self.network = network
         self._manifests = manifests
         self._secrets = secrets
         self.load()
@@ -61,7 +61,7 @@ class StatefulSet:
             security["runAsUser"],
             (security["runAsGroup"], security["fsGroup"]),
         )
-        pod = Container(self._network, spec)
+        pod = Container(self.network, spec)
         eventually(lambda: self.probe(pod, "startupProbe"), f"{spec.name} has started", TIMEOUT_S, 0.2)
         self.pods[index] = pod
         self._publish()
@@ -73,14 +73,14 @@ class StatefulSet:
         volumes = {}
         for volume in pod["spec"]["volumes"]:
             if "persistentVolumeClaim" in volume:
-                volumes[volume["name"]] = self._network.directory / volume["persistentVolumeClaim"]["claimName"]
+                volumes[volume["name"]] = self.network.directory / volume["persistentVolumeClaim"]["claimName"]
             else:
-                volumes[volume["name"]] = Path(tempfile.mkdtemp(dir=self._network.directory))
+                volumes[volume["name"]] = Path(tempfile.mkdtemp(dir=self.network.directory))
                 volumes[volume["name"]].chmod(0o777)
         mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
         groups = (security["runAsGroup"], security["fsGroup"])
         return Container(
-            self._network, ContainerSpec(name, container["command"], {}, mounts, security["runAsUser"], groups)
+            self.network, ContainerSpec(name, container["command"], {}, mounts, security["runAsUser"], groups)
         )
 
     def wait_until_ready(self, index: int) -> None:
@@ -108,7 +108,9 @@ class StatefulSet:
             if not source.get("secretRef", {}).get("optional"):
                 variables |= config_maps[source["configMapRef"]["name"]]
         for entry in self._container["env"]:
-            if "valueFrom" in entry:
+            if secret := entry.get("valueFrom", {}).get("secretKeyRef"):
+                variables[entry["name"]] = (self._secrets[secret["name"]] / secret["key"]).read_text()
+            elif "valueFrom" in entry:
                 variables[entry["name"]] = fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
             else:
                 variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], entry["value"])
@@ -116,7 +118,7 @@ class StatefulSet:
 
     def volume(self, name: str, index: int) -> Path:
         """Return the directory of a pod's volume, after creating it as the kubelet would under `fsGroup`."""
-        directory = self._network.directory / f"{name}-{self._name}-{index}"
+        directory = self.network.directory / f"{name}-{self._name}-{index}"
         if directory.exists():
             return directory
         directory.mkdir()
@@ -127,25 +129,13 @@ class StatefulSet:
             return directory
         [volume] = [each for each in self._pod["volumes"] if each["name"] == name]
         if "secret" in volume:
-            self._write_secret(directory, volume["secret"])
+            write_secret(directory, volume["secret"], self._secrets)
         return directory
 
     def update_secrets(self) -> None:
         for volume in self._pod["volumes"]:
             for index in self.pods if "secret" in volume else ():
-                self._write_secret(self.volume(volume["name"], index), volume["secret"])
-
-    def _write_secret(self, directory: Path, secret: Any) -> None:
-        """Write a new version of the files, and switch to it by replacing the symbolic link `..data`."""
-        version = Path(tempfile.mkdtemp(prefix="..", dir=directory))
-        version.chmod(0o2755)
-        for source in self._secrets[secret["secretName"]].iterdir():
-            (version / source.name).write_bytes(source.read_bytes())
-            (version / source.name).chmod(secret.get("defaultMode", 0o644) | 0o440)
-            if not (directory / source.name).is_symlink():
-                (directory / source.name).symlink_to(f"..data/{source.name}")
-        (directory / "..data_tmp").symlink_to(version.name)
-        (directory / "..data_tmp").replace(directory / "..data")
+                write_secret(self.volume(volume["name"], index), volume["secret"], self._secrets)
 
     def _publish(self) -> None:
         """Publish the pods' names. The name of a Service with a cluster IP resolves to its ready pods instead."""
@@ -158,23 +148,41 @@ class StatefulSet:
                 if index in self._ready or spec.get("publishNotReadyAddresses"):
                     prefix = f"{pod.spec.name}." if name == self.spec["serviceName"] else ""
                     records.append((pod.address, f"{prefix}{name}.{self._namespace}.svc"))
-        self._network.publish(records)
+        self.network.publish(records)
 
     def probe(self, pod: Container, kind: str) -> bool:
-        """Send a probe as the kubelet does: to the pod's IP address, without presenting or verifying a certificate."""
-        assert pod.process.poll() is None, f"{pod.spec.name} has exited"
-        request, timeout_s = self._container[kind]["httpGet"], self._container[kind]["timeoutSeconds"]
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        address = (pod.address, self._ports[request["port"]])
-        connection = (
-            HTTPSConnection(*address, timeout=timeout_s, context=context)
-            if request.get("scheme") == "HTTPS"
-            else HTTPConnection(*address, timeout=timeout_s)
-        )
-        try:
-            with closing(connection):
-                connection.request("GET", request["path"], headers={"User-Agent": "kube-probe/1.34"})
-                return 200 <= connection.getresponse().status < 400
-        except (OSError, HTTPException):
-            return False
+        return send_probe(pod, self._container, kind)
+
+
+def write_secret(directory: Path, secret: Any, secrets: dict[str, Path]) -> None:
+    """Write a new version of the files, and switch to it by replacing the symbolic link `..data`."""
+    version = Path(tempfile.mkdtemp(prefix="..", dir=directory))
+    version.chmod(0o2755)
+    for source in secrets[secret["secretName"]].iterdir():
+        (version / source.name).write_bytes(source.read_bytes())
+        (version / source.name).chmod(secret.get("defaultMode", 0o644) | 0o440)
+        if not (directory / source.name).is_symlink():
+            (directory / source.name).symlink_to(f"..data/{source.name}")
+    (directory / "..data_tmp").symlink_to(version.name)
+    (directory / "..data_tmp").replace(directory / "..data")
+
+
+def send_probe(pod: Container, container: Any, kind: str) -> bool:
+    """Send a probe as the kubelet does: to the pod's IP address, without presenting or verifying a certificate."""
+    assert pod.process.poll() is None, f"{pod.spec.name} has exited"
+    request, timeout_s = container[kind]["httpGet"], container[kind]["timeoutSeconds"]
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    address = (pod.address, ports[request["port"]])
+    connection = (
+        HTTPSConnection(*address, timeout=timeout_s, context=context)
+        if request.get("scheme") == "HTTPS"
+        else HTTPConnection(*address, timeout=timeout_s)
+    )
+    try:
+        with closing(connection):
+            connection.request("GET", request["path"], headers={"User-Agent": "kube-probe/1.34"})
+            return 200 <= connection.getresponse().status < 400
+    except (OSError, HTTPException):
+        return False

@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from quorate.net.http1 import messages
-from quorate.net.http1.messages import AnyResponse, Response
+from quorate.net.http1.messages import AnyResponse, Response, text_response
 from quorate.services.api import Cost
 from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
 from quorate.services.consul.api import snapshot
@@ -74,6 +74,8 @@ class AgentRouter:
         request = _LocalRequest(http, "", self._backend, self._queries, self._tokens)
         try:
             check_origin(listen_host, http)
+            if http.path == "/livez":  # Every endpoint under /v1 may need a server, at least to resolve the token.
+                return text_response("ok\n")
             if AGENT_HEADER in http.headers or http.path.startswith(PATH_PREFIX):
                 raise ConsulError(HTTPStatus.LOOP_DETECTED, "this is a client agent; --join must name servers")
             if not _TOKEN.fullmatch(request.token):
