@@ -202,6 +202,7 @@ def node_metrics() -> Iterator[str]:
     frontend = ["connections", "in_flight", "sessions", "watches", "requests", "events"]
     frontend += ["soft_quota_violations", "hard_quota_violations", "size_bytes", "calls"]
     frontend += ["cross_shard_transactions", "recovered_transactions", "moved_slots", "failed_tasks"]
+    frontend += ["client_agents", "failed_client_agents"]
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots", "catch_up_slots"]
     eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
     leadership: dict[str, Any] = {"role": "leader", "leader": 0, "term": 1, "ready": True}

@@ -226,6 +226,7 @@ def documented_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
 def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     exported = {}
     counts = {"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1}
+    counts |= {"client_agents": 3, "failed_client_agents": 1}
     busy_group = group(frontend={**counts, "soft_quota_violations": 3, "hard_quota_violations": 4})
     shard = {**busy_group, "service": "objects", "name": "objects/0"}
     shard["store"] = {**shard["store"], "oldest_prepared_deadline_s": 0, "slots": 1, "objects": 2, "prepared": 0}
