@@ -114,9 +114,9 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
         and bool(_MISSING_ACL_OBJECT.match(quorate.body))
     ),
     "Consul 1.20 has another status or text": _differs_in_changed_error,
-    "deregistering an unknown ID needs access to its node": lambda request, consul, quorate: (
-        request.path == "catalog/deregister"
-        and (consul.status, quorate.status) == (500, 403)
+    "an unknown ID in the catalog needs access to its node, or has another text": lambda request, consul, quorate: (
+        request.path.startswith("catalog/")
+        and (consul.status, quorate.status) in ((500, 403), (500, 500))
         and consul.body.startswith(("Unknown service ", "Unknown check "))
     ),
     "an invalid number is a client error": lambda request, consul, quorate: (

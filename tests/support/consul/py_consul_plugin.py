@@ -6,8 +6,11 @@ Every test gets a new Quorate server.
 from __future__ import annotations
 
 import importlib
+import threading
 import uuid
 from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import NamedTuple
@@ -49,6 +52,19 @@ def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
     check = importlib.import_module("consul").Check
     ttl_check = check.ttl
     monkeypatch.setattr(check, "ttl", lambda ttl: ttl_check("1s" if ttl == "100ms" else ttl))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def redirect_http_checks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Provide a healthy target for HTTP checks. The tests probe port 8500, that of Consul inside its container."""
+    check = importlib.import_module("consul").Check
+    http_check, handler = check.http, partial(SimpleHTTPRequestHandler, directory=tmp_path_factory.mktemp("empty"))
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        port = f":{server.server_port}"
+        check.http = lambda url, *args, **options: http_check(url.replace(":8500", port), *args, **options)
+        yield
+        server.shutdown()
 
 
 @pytest.fixture

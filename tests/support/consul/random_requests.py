@@ -171,8 +171,8 @@ class RequestGenerator:
             verb = choose(["set", "set", "set", "cas", "get", "delete", "delete-cas"])
             if verb.endswith("cas"):
                 fields["ModifyIndex"] = choose([0, 999999, *2 * [f"<$ROW({kind} {node} {id_})>"]])
-            # Consul 1.7 reports success for these two even if the node or the instance is missing.
-            if (kind, verb) in (("Service", "set"), ("Check", "cas")):
+            # Consul 1.7 reports success for these even if the node or the instance is missing.
+            if (kind, verb) in (("Service", "set"), ("Service", "cas"), ("Check", "cas")):
                 operations.append(catalog_operation("Node", "set", node, Address="10.0.0.1"))
                 if kind == "Check" and owner:
                     operations.append(catalog_operation("Service", "set", node, owner, Tags=TAGS[owner]))

@@ -104,6 +104,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = MappingProxyType(
         "/v1/agent/checks": CHECK,
         "/v1/agent/members": {**_strings("Name Addr"), "Tags": _STRING_MAP, "Port": int, "Status": int},
         "/v1/agent/services": SERVICE,
+        "/v1/catalog/connect/": CATALOG_SERVICE,
         "/v1/catalog/node/": SERVICE,
         "/v1/catalog/node-services/": SERVICE,
         "/v1/catalog/nodes": NODE,

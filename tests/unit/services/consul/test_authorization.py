@@ -25,7 +25,14 @@ READ_ALL = {"acl": "read", "operator": "read"} | {
     for resource in ("agent", "event", "key", "node", "service", "session")
 }
 
-PUBLIC = ["GET catalog/datacenters", "GET status/leader", "GET status/peers", "GET acl/token/self", "GET agent/version"]
+PUBLIC = [
+    "GET catalog/datacenters",
+    "GET status/leader",
+    "GET status/peers",
+    "GET acl/token/self",
+    "GET agent/version",
+    "GET catalog/connect/classified",
+]
 FILTERED = [
     "GET agent/checks",
     "GET agent/members",

@@ -215,6 +215,12 @@ def service(request: Request) -> HandlerResult:
     return read_instances(request, rows.service_index_key(name), name, items)
 
 
+def mesh_service(request: Request) -> HandlerResult:
+    """List the instances of a service that belong to the service mesh. None can be registered."""
+    name = require_tail(request, "service name")
+    return read_instances(request, rows.service_index_key(name), name, lambda listing: ())
+
+
 def node(request: Request) -> HandlerResult:
     return _read_node(request, as_map=True)
 
@@ -279,6 +285,7 @@ ROUTES: Final = (
     Route("GET", "/v1/catalog/nodes", nodes),
     Route("GET", "/v1/catalog/services", services),
     Route("GET", "/v1/catalog/service/", service),
+    Route("GET", "/v1/catalog/connect/", mesh_service),
     Route("GET", "/v1/catalog/node/", node),
     Route("GET", "/v1/catalog/node-services/", node_services),
 )
