@@ -16,9 +16,9 @@ from quorate.common.security.principal import ANONYMOUS, Principal
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
 from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
-from quorate.services.consul.agent.liveness import Liveness, agent_id
+from quorate.services.consul.agent.liveness import CONSUL_VERSION, Liveness, agent_id
 from quorate.services.consul.agent.protocol import AGENT_HEADER
-from quorate.services.consul.api.discovery.members import CONSUL_VERSION, leader_address
+from quorate.services.consul.api.discovery.members import leader_address
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError, ServerError

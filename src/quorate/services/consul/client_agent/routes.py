@@ -79,7 +79,7 @@ class AgentRouter:
             if AGENT_HEADER in http.headers or http.path.startswith(PATH_PREFIX):
                 raise ConsulError(HTTPStatus.LOOP_DETECTED, "this is a client agent; --join must name servers")
             if not _TOKEN.fullmatch(request.token):
-                raise ConsulError(400, "Bad request: the token is too long, or has characters other than ASCII")
+                raise ConsulError(400, "the token is too long, or has characters other than ASCII")
             if http.path.startswith("/v1/agent/") and not http.path.startswith(_FORWARDED_AGENT_PATHS):
                 return await self._serve_locally(request)
             return await self._forward(request)

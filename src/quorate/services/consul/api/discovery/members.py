@@ -14,7 +14,7 @@ from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import Response
 from quorate.services.consul.acl.access_control import TokenResolver
 from quorate.services.consul.agent.client_liveness import ClientLiveness
-from quorate.services.consul.agent.liveness import Agent, Liveness, agent_id
+from quorate.services.consul.agent.liveness import CONSUL_VERSION, Agent, Liveness, agent_id
 from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.discovery.listing import ROW_WORK, request_filter
 from quorate.services.consul.api.request import Request, Route
@@ -23,8 +23,6 @@ from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import NO_LEADER, ConsulError, ServerError
 from quorate.services.consul.store import catalog_rows as rows
 
-CONSUL_VERSION: Final = "1.20.6"
-"""The version of Consul whose behavior this service follows. Clients choose their requests by it."""
 _REVISION: Final = "quorate"
 _BUILD_DATE: Final = "1970-01-01T00:00:01Z"
 """Consul reports this date if its build has recorded none."""
