@@ -31,6 +31,8 @@ class RawClient:
         self.session = 0
         self.password = b""
         self.timeout_ms = 0
+        self.event_zxid = 0
+        """The zxid of the last event that `event` returned."""
         self._corked: list[bytes] | None = None
 
     @classmethod
@@ -106,8 +108,8 @@ class RawClient:
 
     async def event(self) -> tuple[int, bytes]:
         """Read the next frame, which must be a watch event, and return its (event type, path)."""
-        xid, zxid, code, body = await self.reply()
-        assert (xid, zxid, code) == (-1, -1, 0)
+        xid, self.event_zxid, code, body = await self.reply()
+        assert (xid, code) == (-1, 0)
         event = WatcherEvent.decode(JuteReader(body))
         return event.event_type, event.path
 

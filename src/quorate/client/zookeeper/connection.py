@@ -122,6 +122,8 @@ class ZooKeeperConnection(asyncio.Protocol):
             raise JuteError(f"reply: expected at least {REPLY_HEADER.size} bytes, found {len(frame)}")
         xid, zxid, code = REPLY_HEADER.unpack_from(frame)
         if xid == NOTIFICATION_XID:
+            # An event's zxid does not count as seen. Its write may have further events, and if the connection is lost
+            # before they arrive, setWatches must report them.
             self._on_event(WatcherEvent.decode(JuteReader(frame, REPLY_HEADER.size)))
             return
         if zxid > 0:

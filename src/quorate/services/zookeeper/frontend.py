@@ -296,24 +296,26 @@ class ZooKeeperFrontend:
     def _on_events(self, events: Sequence[EventItem]) -> None:
         """Publish one batch of the events of a large command. Such batches contain no session events."""
         if not self.watches.is_empty():
-            self._notify_watchers(events)
+            undo = self.context.store.tree.undo
+            assert undo is not None, "the command is still being applied"
+            self._notify_watchers(int.from_bytes(undo.zxid_bytes, "big"), events)
 
     def _publish(self, zxid: int, events: Sequence[EventItem]) -> None:
         """Send a result's watch events, and pass its session event to the session manager."""
         event_type, payload, _ = events[-1]
         if event_type < commands.SESSION_OPENED:
-            self._notify_watchers(events)
+            self._notify_watchers(zxid, events)
             return
-        self._notify_watchers(events[:-1])
+        self._notify_watchers(zxid, events[:-1])
         if event_type == commands.SESSION_OPENED:
             self.sessions.session_opened(commands.read_session_event(payload), zxid)
         else:
             self.sessions.session_ended(commands.read_session_event(payload))
 
-    def _notify_watchers(self, events: Iterable[EventItem]) -> None:
+    def _notify_watchers(self, zxid: int, events: Iterable[EventItem]) -> None:
         """Send watch events to the watchers that may read the znode."""
         for watchers, run in self.watches.fire(events):
-            frames, acl = b"".join([encode_event(event_type, path) for event_type, path, _ in run]), run[0][2]
+            frames, acl = b"".join([encode_event(event_type, path, zxid) for event_type, path, _ in run]), run[0][2]
             is_open = acl == OPEN_ACL
             for connection in watchers:
                 # As in ZooKeeper, a one-time watch is used up even if its event is withheld.

@@ -38,8 +38,10 @@ from quorate.services.zookeeper.store.store import ZooKeeperStore
 
 PROTOCOL_VERSION: Final = "3.8.0"
 """The ZooKeeper release whose protocol is implemented. Clients use it to decide which features are available."""
-FULL_VERSION: Final = f"{PROTOCOL_VERSION}-quorate-{__version__}, built on 1970-01-01 00:00 UTC"
-"""Scripts expect a build date. A fixed date keeps builds reproducible."""
+FULL_VERSION: Final = f"{PROTOCOL_VERSION}-quorate-{__version__}, built on 01/01/1970 00:00 UTC"
+"""Scripts expect a build date. A fixed date keeps builds reproducible. It has the format of older ZooKeeper releases,
+because go-zookeeper parses no other.
+"""
 MAX_LIST_ENTRIES: Final = 10_000
 MAX_LIST_CHARACTERS: Final = 4 << 20
 CHUNK_CHARACTERS: Final = 64 << 10

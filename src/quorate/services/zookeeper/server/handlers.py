@@ -109,10 +109,13 @@ ReplyParts: TypeAlias = tuple[bytes, ...]
 Handler = Callable[[ClientConnection, int, JuteReader], bytes | Steps[ReplyParts] | None]
 
 
-def encode_event(event_type: int, path: bytes) -> bytes:
-    """Return the complete frame of a watch event."""
+def encode_event(event_type: int, path: bytes, zxid: int = -1) -> bytes:
+    """Return the complete frame of a watch event.
+
+    As in ZooKeeper 3.9, `zxid` is that of the write, or -1 for an event that a client missed while it reconnected.
+    """
     record = WatcherEvent(event_type, path).encode()
-    return _EVENT_HEADER.pack(16 + len(record), -1, -1, 0) + record
+    return _EVENT_HEADER.pack(16 + len(record), -1, zxid, 0) + record
 
 
 def _exists(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:

@@ -33,6 +33,8 @@ def test_srvr_and_stat_contain_the_lines_that_parsers_expect() -> None:
             await raw.reply()
             srvr = (await send_command(cluster.endpoints[0], b"srvr")).splitlines()
             assert srvr[0].startswith("Zookeeper version: 3.8.0-quorate-")
+            # go-zookeeper rejects the whole output if the version or the date has another form.
+            assert re.fullmatch(r"Zookeeper version: [a-z\d.-]+, built on 01/01/1970 00:00 UTC", srvr[0])
             names = [line.split(": ")[0] for line in srvr[1:]]
             assert names == [
                 "Latency min/avg/max",

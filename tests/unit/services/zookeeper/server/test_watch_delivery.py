@@ -90,6 +90,34 @@ def test_many_persistent_watchers_get_the_events_of_one_batch_in_steps(monkeypat
     on_simulated_loop(work)
 
 
+@pytest.mark.parametrize("count", [2, 1_500], ids=["one batch", "several batches"])
+def test_events_carry_the_zxid_of_their_write(count: int) -> None:
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            writer, watcher = [await RawClient.open(endpoint) for endpoint in cluster.endpoints]
+
+            async def event_zxids(event_count: int) -> set[int]:
+                return {watcher.event_zxid for _ in range(event_count) if await watcher.event()}
+
+            await watcher.call(1, Op.EXISTS, PathAndWatch(b"/", True).encode())
+            writer.send_set(1, b"/", b"x")
+            assert await event_zxids(1) == {(await writer.reply())[1]}
+
+            watcher.send(2, Op.SET_WATCHES, SetWatches(0, [b"/"], [], []).encode(Op.SET_WATCHES))
+            assert await event_zxids(1) == {-1}, "a missed event may stand for several writes"
+            await watcher.reply()
+
+            await watcher.call(3, Op.ADD_WATCH, PathAndMode(b"/", 1).encode())
+            writer.send(2, Op.MULTI, pack_multi(tuple(Create(b"/%d" % n, b"", flags=1) for n in range(count))))
+            zxid = (await writer.reply())[1]
+            assert await event_zxids(count) == {zxid}
+
+            cluster.nodes[1].frontend.expire([writer.session])
+            assert await event_zxids(count) == {zxid + 1}
+
+    on_simulated_loop(work)
+
+
 def test_exists_on_a_missing_node_watches_its_creation() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
