@@ -781,6 +781,18 @@ class ClusterAdmin(Protocol):
         """
         ...
 
+    async def update_address(self, node: NodeId, address: str) -> None:
+        """Change the address of a member that has not joined yet.
+
+        Args:
+            node: The ID of the member.
+            address: The host:port at which other nodes will reach it.
+
+        Raises:
+            ClusterChangeError: The change was rejected, or its outcome is unknown.
+        """
+        ...
+
     async def promote(self, node: NodeId) -> None:
         """Promote a learner to a voter.
 

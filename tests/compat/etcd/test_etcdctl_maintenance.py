@@ -41,6 +41,7 @@ member list -w fields
 member add late --learner --peer-urls=http://127.0.0.1:1
 member add wrong --peer-urls=127.0.0.1:1
 member add none
+member update {member} --peer-urls=http://127.0.0.1:3
 member list
 member promote {member}
 member remove {member}
@@ -124,3 +125,21 @@ def test_added_member_becomes_voter_automatically(tmp_path: Path) -> None:
         quorate.cluster.wait_settled([0, 7])
         listed = etcdctl(quorate.endpoints[:1], "member", "list").stdout
         assert "started, node-7, " in listed and "true" not in listed
+
+
+def test_unstarted_member_joins_at_its_updated_address(tmp_path: Path) -> None:
+    with Quorate(tmp_path) as quorate:
+        endpoints, new_node = quorate.endpoints[:1], quorate.cluster.new_node(1)
+        added = etcdctl(endpoints, "member", "add", "late", "--peer-urls=http://127.0.0.1:1", "-w", "json")
+        member_id = f"{json.loads(added.stdout)['member']['ID']:x}"
+
+        def update(address: str) -> str:
+            result = etcdctl(endpoints, "member", "update", member_id, f"--peer-urls=http://{address}")
+            return str(result.stdout + result.stderr)
+
+        assert "Peer URLs already exists" in update(quorate.cluster.node(0).peer)
+        assert "not an address that other nodes can connect to" in update("0.0.0.0:1")
+        assert "updated in cluster" in update(new_node.peer)
+        quorate.cluster.start_node(new_node)
+        quorate.cluster.wait_settled([0, 1])
+        assert "FailedPrecondition" in update("127.0.0.1:1")

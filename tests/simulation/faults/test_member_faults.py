@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.lab.simulation.faults import members
 from tests.support.marks import integration
 from tests.support.simulation.fault_cluster import FaultHarness
 
@@ -30,12 +31,15 @@ def _settle(harness: FaultHarness) -> None:
     assert not harness.violations
 
 
-def test_spare_is_added_and_promoted() -> None:
+@pytest.mark.parametrize("has_wrong_address", [False, True])
+def test_spare_is_added_and_promoted(has_wrong_address: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(members, "WRONG_ADDRESS_PROBABILITY", float(has_wrong_address))
     harness = _start_harness()
     harness.inject("add-member", amount=1.0)
     harness.wait_for(lambda: len(_voters(harness)) == 4)
     _settle(harness)
     assert harness.count("add-member") == 1
+    assert bool(harness.count("address updates requested")) == has_wrong_address
     assert harness.observer.coverage()["learners_promoted"] == 2
 
 

@@ -70,6 +70,10 @@ class FakeClusterAdmin:
         self._cluster.members[node] = Member(node, address, is_voter)
         return node
 
+    async def update_address(self, node: int, address: str) -> None:
+        self._check()
+        self._cluster.members[node] = dataclasses.replace(self._cluster.members[node], address=address)
+
     async def promote(self, node: int) -> None:
         self._check()
         self._cluster.members[node] = dataclasses.replace(self._cluster.members[node], is_voter=True)

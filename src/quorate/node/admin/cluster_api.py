@@ -25,7 +25,9 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
 from quorate.services.api import ClusterChangeError, ClusterErrorCode, Member, Membership, MembershipChanges
-from quorate.services.membership.commands import Add, Promote, Remove
+from quorate.services.membership.addresses import normalize_address
+from quorate.services.membership.commands import Add, Promote, Remove, UpdateAddresses
+from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.safety_check import Transfer, assess_change
 
 CHANGE_WAIT_TIMEOUT_S: Final = 2.0
@@ -83,6 +85,23 @@ class ClusterApi:
         await self._change_membership(Add(0, node, address, auto_promote=is_voter))
         _log.info("node %d was added at %s: configure it with join = true and node = %d", node, address, node)
         return node
+
+    async def update_address(self, node: NodeId, address: str) -> None:
+        # This needs no safety check, because no quorum includes a member that has not joined.
+        try:
+            normalize_address(address)
+        except ValueError as error:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from error
+        problem, _ = await self._operations.probe_new_node(Add(0, node, address))
+        frontend = self._node.cluster_frontend
+        if frontend is None:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "this node is not a member of a cluster")
+        try:
+            problem = problem or (await frontend.submit(UpdateAddresses(node, "", address, ""))).problem
+        except (ChangeRejectedError, OutcomeUnknownError) as error:
+            raise ClusterChangeError(ClusterErrorCode.UNKNOWN, str(error)) from error
+        if problem is not None:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
 
     async def promote(self, node: NodeId) -> None:
         await self._change_membership(Promote(0, node))

@@ -132,7 +132,11 @@ class Resync(Command, frozen=True, tag="Resync"):
 
 
 class UpdateAddresses(Command, frozen=True, tag="UpdateAddresses"):
-    """Updates a member's addresses and name, without changing the membership version."""
+    """Updates a member's addresses and name, without changing the membership version.
+
+    A member submits it for itself. An operator submits it with an empty incarnation, which matches only until the
+    member has joined.
+    """
 
     node: int
     incarnation: str

@@ -510,7 +510,7 @@ class ClusterStore:
         member = self.require_member(command.node)
         if command.incarnation != member.incarnation:
             raise InvalidChangeError(f"node {member.node} is registered with a different data directory")
-        self._check_directory(command)
+        self._check_address(member.node, command.address)
         self.members[member.node] = replace(
             member,
             address=command.address,
@@ -682,7 +682,7 @@ class ClusterStore:
                 f"node {member.node} has since joined with a different data directory: it must reconnect"
             )
 
-    def _check_directory(self, command: BindIncarnation | Resync | UpdateAddresses) -> None:
+    def _check_directory(self, command: BindIncarnation | Resync) -> None:
         """Check that the node may use the command's incarnation and address."""
         if not command.incarnation:
             raise InvalidChangeError(f"node {command.node} has no incarnation")

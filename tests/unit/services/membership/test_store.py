@@ -245,6 +245,7 @@ def test_updating_addresses_keeps_the_version() -> None:
     assert member is not None and (member.address, member.admin) == ("node-2:3181", "node-2:4181")
     assert harness.store.pending_groups() == {}
     assert not harness.apply(UpdateAddresses(2, incarnation_of(2), "node-2:3181", "node-2:4181")).changed
+    assert harness.apply(UpdateAddresses(2, "", address(2), "")).problem, "an operator cannot move a joined member"
     assert "registered with a different data directory" in harness.apply_rejected(
         UpdateAddresses(2, incarnation_of(2, 2), address(2), "")
     )

@@ -13,6 +13,7 @@ from quorate.consensus.api.membership import Configuration
 from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
+from quorate.lab.simulation.harness.operator import WRONG_PORT
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.plan import Injection
 from quorate.node.config.protocols import CLUSTER_GROUP
@@ -20,6 +21,7 @@ from quorate.node.sharding.operations import ShardOperations
 from quorate.services.membership.commands import Add, Promote, Remove
 
 RETRY_INTERVAL_S = 0.3
+WRONG_ADDRESS_PROBABILITY = 0.2
 CHANGE_DURATION_S = (3.0, 12.0)
 PROMOTED, FORCED, WITH_POWER_LOSS = 1.0, 1.0, 1.0
 """Values of `Injection.amount` that select a variant of a fault."""
@@ -69,12 +71,14 @@ class AddMember(Fault):
         if spare is None:
             return None
         added: list[bool] = []
+        is_wrong = world.random_for(injection).random() < WRONG_ADDRESS_PROBABILITY
+        address = f"{node_host(spare)}:{WRONG_PORT}" if is_wrong else world.cluster.peer_address(spare)
 
         def attempt() -> None:
             latest = operator.latest_members()
             member = latest.members.get(spare) if latest is not None else None
             if member is None and not added:
-                operator.request_change(Add(0, spare, world.cluster.peer_address(spare)))
+                operator.request_change(Add(0, spare, address))
             elif not added:
                 added.append(True)
                 world.record_fault(injection, f"node-{spare}")

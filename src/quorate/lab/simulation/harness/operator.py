@@ -28,7 +28,7 @@ from quorate.lab.simulation.runtime.violation import Violation
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.node import Node
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.services.membership.commands import Add, Promote, Remove
+from quorate.services.membership.commands import Add, Promote, Remove, UpdateAddresses
 from quorate.services.membership.directory import GroupDirectory
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.store import ClusterStore, MembershipResult
@@ -36,6 +36,8 @@ from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
 
 MIN_VOTERS = 2
 """The operator never reduces the number of voters below this, even with a forced change."""
+WRONG_PORT = 1
+"""Some members are added with this peer port. They can join once the operator has corrected their address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,16 +275,27 @@ class SimulatedOperator:
 
     # --- requests --------------------------------------------------------------------------------------
 
-    def request_change(self, change: Add | Promote | Remove, *, forced: bool = False) -> None:
+    def correct_addresses(self) -> None:
+        """Update each member that has `WRONG_PORT`, as etcd's MemberUpdate does. A retry may race with its joining."""
+        latest = self.latest_members()
+        for node, member in latest.members.items() if latest is not None else ():
+            if member.address.endswith(f":{WRONG_PORT}"):
+                self._coverage["address updates requested"] += 1
+                self.request_change(UpdateAddresses(node, "", self._cluster.peer_address(node), ""))
+
+    def request_change(self, change: Add | Promote | Remove | UpdateAddresses, *, forced: bool = False) -> None:
         """Submit a change once through a random node. Use `latest_members` to see whether it took effect."""
         running = self.serving_nodes()
         if running:
             node = self._random.choice([*running])
             self._cluster.machine(node).loop.call_soon(self._submit, running[node], change, forced)
 
-    def _submit(self, node: Node, change: Add | Promote | Remove, forced: bool) -> None:
+    def _submit(self, node: Node, change: Add | Promote | Remove | UpdateAddresses, forced: bool) -> None:
         frontend, store = node.cluster_frontend, node.members
         if frontend is None or frontend.leadership.leader is None:
+            return
+        if isinstance(change, UpdateAddresses):
+            frontend.submit(change).add_done_callback(self._on_change_result)
             return
         verdict = assess_change(store, change, node.peer_status.connected_nodes(), node.peer_status.lags())
         if verdict.rejection_reason(forced) is not None:

@@ -112,6 +112,7 @@ class World:
         """Periodically put all members into service, including those whose addition was committed late."""
         for node in members_of(self.operator.poll()):
             self.put_into_service(node)
+        self.operator.correct_addresses()
         self.groups.poll()
         self.shards.poll()
         self.simulation.after(MEMBERSHIP_POLL_INTERVAL_S, self._poll_members)

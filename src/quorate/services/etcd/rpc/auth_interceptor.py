@@ -1,8 +1,8 @@
 """Checks the caller's permissions for etcd's Cluster and Maintenance RPCs, `LeaseTimeToLive` and `LeaseLeases`.
 
 While authentication is enabled, `MemberList`, `Status`, listing alarms and the two lease RPCs require an authenticated
-user, and the rest require the root role. `MemberAdd`, `MemberRemove`, `MemberPromote` and `MoveLeader` also require an
-operator, even while authentication is disabled.
+user, and the rest require the root role. Changing a member and `MoveLeader` also require an operator, even while
+authentication is disabled.
 
 An open stream is checked again whenever users or roles change.
 
@@ -66,7 +66,7 @@ _REQUIREMENTS: Final[Mapping[str, Requirement]] = MappingProxyType(
 )
 _OPERATOR_METHODS: Final = frozenset(
     {
-        *(f"/etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Promote")),
+        *(f"/etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Update", "Promote")),
         "/etcdserverpb.Maintenance/MoveLeader",
     }
 )

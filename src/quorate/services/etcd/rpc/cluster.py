@@ -26,7 +26,7 @@ ADDRESS_CHANGE_MESSAGE: Final = (
 
 
 class ClusterServer:
-    """Serves etcd's Cluster RPCs, which list, add, remove and promote members."""
+    """Serves etcd's Cluster RPCs, which list, add, update, remove and promote members."""
 
     def __init__(self, cluster: ClusterAdmin, members: MemberDirectory, header: HeaderWriter) -> None:
         self._cluster = cluster
@@ -74,15 +74,28 @@ class ClusterServer:
         try:
             await self._cluster.remove(member.node)
         except ClusterChangeError as error:
+            # If another client has removed the member in the meantime, callers expect "member not found".
+            self._members.find(request.ID)
             raise _to_rpc_error(error, EtcdError.NOT_ENOUGH_STARTED) from error
         return pb.MemberRemoveResponse(header=self._header.message(0), members=self._members.list_members())
 
     async def _update(self, call: AsyncCall, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
-        """Accept an update only if it leaves the member's address unchanged."""
-        member, address = self._members.find(request.ID), parse_peer_address(request.peerURLs)
+        """Change the address of a member that has not started. For any other, accept only its current address."""
+        address = parse_peer_address(request.peerURLs)
+        # The member may just have been added or updated through another node.
+        if not await self._cluster.sync_members():
+            raise RpcError.from_etcd_error(EtcdError.TIMEOUT)
+        member = self._members.find(request.ID)
         if member.address != address:
             self._check_address_unused(address)
-            raise RpcError(Code.FAILED_PRECONDITION, ADDRESS_CHANGE_MESSAGE)
+            if member.name:
+                raise RpcError(Code.FAILED_PRECONDITION, ADDRESS_CHANGE_MESSAGE)
+            try:
+                await self._cluster.update_address(member.node, address)
+            except ClusterChangeError as error:
+                if self._members.find(request.ID).address != address:
+                    self._check_address_unused(address)
+                raise _to_rpc_error(error, EtcdError.UNHEALTHY) from error
         return pb.MemberUpdateResponse(header=self._header.message(0), members=self._members.list_members())
 
     async def _promote(self, call: AsyncCall, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
@@ -94,6 +107,8 @@ class ClusterServer:
         try:
             await self._cluster.promote(member.node)
         except ClusterChangeError as error:
+            if self._members.find(request.ID).is_voter:  # Another client has promoted it in the meantime.
+                raise RpcError.from_etcd_error(EtcdError.MEMBER_NOT_LEARNER) from error
             raise _to_rpc_error(error, EtcdError.LEARNER_NOT_READY) from error
         return pb.MemberPromoteResponse(header=self._header.message(0), members=self._members.list_members())
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import grpc
@@ -102,18 +103,38 @@ def test_member_removal_failure_maps_to_etcd_error(
     assert error_message(lambda: remove(frontends, member.ID)) == message
 
 
+def test_loser_of_concurrent_changes_gets_etcds_error(
+    frontends: ClusterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member_id, admin = (
+        add(frontends, "http://10.0.0.4:3181", learner=True).member.ID,
+        frontends.cluster.nodes[0].cluster,
+    )
+    frontends.cluster.members[3] = dataclasses.replace(frontends.cluster.members[3], name="late")
+
+    async def lose_race(change: Callable[[int], Any], node: int) -> None:
+        await change(node)
+        raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "the membership has changed")
+
+    monkeypatch.setattr(admin, "promote", partial(lose_race, admin.promote))
+    monkeypatch.setattr(admin, "remove", partial(lose_race, admin.remove))
+    assert error_message(lambda: promote(frontends, member_id)) == "etcdserver: can only promote a learner member"
+    assert error_message(lambda: remove(frontends, member_id)) == "etcdserver: member not found"
+
+
 def test_only_operators_change_members_and_leaders(frontends: ClusterHarness) -> None:
     member_ids = {m.name: m.ID for m in frontends.call(f"{CLUSTER}List", b"", pb.MemberListResponse).members}
     frontends.cluster.only_operators = True
     errors = [
         error_message(lambda: add(frontends, "http://10.0.0.4:3181")),
+        error_message(lambda: frontends.call(f"{CLUSTER}Update", b"", pb.MemberUpdateResponse)),
         error_message(lambda: promote(frontends, member_ids["node-2"])),
         error_message(lambda: remove(frontends, member_ids["node-2"])),
         error_message(
             lambda: frontends.call(f"{MAINTENANCE}MoveLeader", pb.MoveLeaderRequest(targetID=1), pb.MoveLeaderResponse)
         ),
     ]
-    assert errors == [OPERATOR_REQUIRED_MESSAGE] * 4
+    assert errors == [OPERATOR_REQUIRED_MESSAGE] * 5
     assert len(frontends.cluster.members) == 3
 
 
