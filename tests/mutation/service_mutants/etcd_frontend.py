@@ -9,6 +9,8 @@ from tests.mutation.mutant import Change, Mutant
 _EXPIRY: Final = "quorate.services.common.expiry"
 _EXPIRY_QUEUE: Final = "quorate.services.common.expiry_queue"
 _KEEPALIVE: Final = "quorate.services.etcd.lease.keepalive"
+_RANGE_STREAMS: Final = "quorate.services.etcd.pipeline.range_streams"
+_READ_VIEW: Final = "quorate.services.etcd.mvcc.read_view"
 _READ_QUEUE: Final = "quorate.services.etcd.pipeline.read_queue"
 _WRITE_QUEUE: Final = "quorate.services.etcd.pipeline.write_queue"
 _WATCH_SENDER: Final = "quorate.services.etcd.watch.sender"
@@ -28,6 +30,16 @@ MUTANTS: Final = (
             "self._group.read_index(partial(self._on_read_index, batch))",
             "partial(self._on_read_index, batch)(True)",
         ),
+    ),
+    _etcd(
+        "range_stream_without_read_index",
+        "Linearizable reads: RangeStream serves the local state without a read index",
+        Change(_RANGE_STREAMS, "if request.serializable else", "if True else"),
+    ),
+    _etcd(
+        "range_stream_skips_deleted_keys",
+        "A stream shows one revision: it omits the keys that were deleted after that revision",
+        Change(_READ_VIEW, "if self.hidden_change_count():", "if False:"),
     ),
     _etcd(
         "failed_read_index_ignored",

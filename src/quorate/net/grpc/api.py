@@ -93,7 +93,7 @@ class Call(Protocol):
         ...
 
     def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
-        """Defer a unary call's response if its client has too many unread responses.
+        """Defer a call's response if its client has too many unread responses.
 
         Args:
             resume: Called with this call after the client has caught up, unless the call ends first. It should call

@@ -35,6 +35,7 @@ from quorate.services.etcd.gateway.http_endpoints import HttpEndpoints
 from quorate.services.etcd.gateway.metrics import EtcdMetrics
 from quorate.services.etcd.lease import Lessor
 from quorate.services.etcd.pipeline.proposer import Waiter
+from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH, RangeStreams
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.pipeline.write_queue import WriteQueue
 from quorate.services.etcd.rpc.audit_interceptor import with_audit
@@ -108,6 +109,10 @@ class EtcdFrontend:
             config.memory,
             config.quota,
         )
+        watch_memory = config.memory.for_use(WATCHES)
+        self._range_streams = RangeStreams(
+            store, self._read_queue, self._header, self._authenticator, config.scheduler, watch_memory
+        )
         self._write_queue = WriteQueue(
             group,
             self._header,
@@ -154,7 +159,6 @@ class EtcdFrontend:
         )
         self._server = self._metrics.server = self._build_server(methods, group)
         config.connections.has_authentication = lambda: store.auth_store.enabled
-        watch_memory = config.memory.for_use(WATCHES)
         watch_memory.client_of, watch_memory.evict = config.connections.client_at, config.connections.evict
 
     def _build_server(self, methods: Mapping[str, Method], group: Group) -> GrpcServer:
@@ -225,6 +229,7 @@ class EtcdFrontend:
             "/grpc.health.v1.Health/Check": self._health.check,
         }
         streaming = {
+            RANGE_STREAM_PATH: self._range_streams.open,
             "/etcdserverpb.Watch/Watch": self._watch_manager.open,
             "/etcdserverpb.Lease/LeaseKeepAlive": lessor.open_keep_alive,
             "/grpc.health.v1.Health/Watch": self._health.open_watch,
@@ -283,6 +288,7 @@ class EtcdFrontend:
         self._authenticator.tick(now_ms)
         self._write_queue.tick(now_ms)
         self._read_queue.tick(now_ms)
+        self._range_streams.tick()
         self.lessor.tick(now_ms)
         self._watch_manager.tick(now_ms)
         self._require_leader.tick(now_ms)
@@ -359,6 +365,7 @@ class EtcdFrontend:
         self._recheck_streams()
         self._watch_manager.on_restored()
         self.lessor.on_restored()
+        self._range_streams.on_restored()
         self._revision_times.reset(self._store.revision)
 
     def on_leadership_change(self, leadership: Leadership) -> None:

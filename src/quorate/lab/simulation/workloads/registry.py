@@ -43,7 +43,7 @@ _ETCD = SimulatedService(
     required_coverage=(
         *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
         *("Range rejected: COMPACTED", "Range rejected: FUTURE_REVISION", "Put rejected: KEY_NOT_FOUND"),
-        *("Put rejected: LEASE_NOT_FOUND", "unknown outcomes", "client switched member"),
+        *("Put rejected: LEASE_NOT_FOUND", "RangeStream", "unknown outcomes", "client switched member"),
         *("watches created", "watches resumed", "watches cancelled", "watches compacted", "watch events"),
         *(
             "progress notifications",

@@ -575,10 +575,9 @@ class ServerConnection(asyncio.Protocol):
         if call.deadline_s is not None:
             self._server.deadlines.remove(call, call.deadline_s)
         self._pending_request_bytes -= call.held_bytes
-        if call.is_dispatched:
-            if self._resume_callbacks:
-                self._resume_callbacks.pop(call, None)
-        else:
+        if self._resume_callbacks:
+            self._resume_callbacks.pop(call, None)
+        if not call.is_dispatched:
             if call.decoder is not None:
                 self._partial_bytes -= call.decoder.buffered_bytes
             if call.message is not None and call not in self._deferred_calls:

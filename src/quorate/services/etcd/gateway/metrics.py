@@ -17,6 +17,7 @@ from quorate.net.grpc.status import Code
 from quorate.services.api import Group, NodeMetricsView
 from quorate.services.common.quota import StorageQuota
 from quorate.services.etcd.common.response_header import HeaderWriter
+from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH
 from quorate.services.etcd.pipeline.write_queue import WriteQueue
 from quorate.services.etcd.store.store import EtcdStore
 
@@ -140,14 +141,16 @@ class EtcdMetrics:
         durations = HistogramMetricFamily("grpc_server_handling_seconds", "Latency of unary RPCs.", labels=names)
         counters = self.server.counters
         for path, count in counters.streams_opened.items():
-            labels = ["bidi_stream", *path.split("/")[1:]]
+            labels = ["server_stream" if path == RANGE_STREAM_PATH else "bidi_stream", *path.split("/")[1:]]
             started.add_metric(labels, count)
-            handled.add_metric([*labels, "OK"], counters.streams_ended.get(path, 0))
+            if path != RANGE_STREAM_PATH:
+                handled.add_metric([*labels, "OK"], counters.streams_ended.get(path, 0))
         for path, operation in self.server.operations.items():
-            if operation.is_long_running or not (count := operation.latency.count):
+            if (operation.is_long_running and path != RANGE_STREAM_PATH) or not (count := operation.latency.count):
                 continue
-            labels = ["unary", *path.split("/")[1:]]
-            started.add_metric(labels, count)
+            labels = ["server_stream" if operation.is_long_running else "unary", *path.split("/")[1:]]
+            if not operation.is_long_running:
+                started.add_metric(labels, count)
             durations.add_metric(labels, operation.latency.buckets(), operation.latency.sum_s)
             counts = Counter({Code.OK: count - sum(operation.errors.values())})
             for (code_name, _), error_count in operation.errors.items():

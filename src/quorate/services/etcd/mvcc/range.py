@@ -70,9 +70,11 @@ def read_range(view: ReadView, request: pb.RangeRequest, parts: ResponseParts) -
         size_bytes = yield from _read_page(view, request, parts)
         if size_bytes:
             return size_bytes
-        if request.sort_target not in _SORT_KEYS and not (request.limit or request.count_only or _has_filter(request)):
+        if request.sort_target not in _SORT_KEYS and not (
+            request.limit or request.count_only or has_revision_filter(request)
+        ):
             return (yield from _read_all(view, request, parts))
-        selection = yield from _select_versions(view, request)
+        selection = yield from select_versions(view, request)
         return (yield from _write_response(request, *selection, parts))
     version = view.get(request.key)
     return (yield from write_key_response(request, [] if version is None else [version], parts))
@@ -83,7 +85,7 @@ def estimate_range_cost(keyspace: Keyspace, request: pb.RangeRequest) -> int:
     if not request.range_end or request.count_only:
         return 0
     count = keyspace.live_keys.estimate_count(request.key, parse_range_end(request.range_end))
-    stops_at_limit = request.limit > 0 and request.sort_target not in _SORT_KEYS and not _has_filter(request)
+    stops_at_limit = request.limit > 0 and request.sort_target not in _SORT_KEYS and not has_revision_filter(request)
     return min(count, request.limit) if stops_at_limit else count
 
 
@@ -109,7 +111,9 @@ def read_small_range(keyspace: Keyspace, request: pb.RangeRequest) -> bytes | No
 
 def write_key_response(request: pb.RangeRequest, versions: list[KeyVersion], parts: ResponseParts) -> Steps[int]:
     """Like `read_range`, but for a single key that was already looked up. `versions` is empty if it is absent."""
-    matching = list(filter(_revision_filter(request), versions)) if versions and _has_filter(request) else versions
+    matching = (
+        list(filter(_revision_filter(request), versions)) if versions and has_revision_filter(request) else versions
+    )
     return _write_response(request, matching, len(versions), False, parts)
 
 
@@ -261,10 +265,10 @@ def _encode_up_to_value(tag: bytes, versions: Sequence[KeyVersion]) -> bytes:
 
 def _is_plain(request: pb.RangeRequest) -> bool:
     """Return whether a request asks for the first keys of its range, without sorting or filtering."""
-    return not (request.sort_order or request.sort_target or request.count_only or _has_filter(request))
+    return not (request.sort_order or request.sort_target or request.count_only or has_revision_filter(request))
 
 
-def _has_filter(request: pb.RangeRequest) -> bool:
+def has_revision_filter(request: pb.RangeRequest) -> bool:
     return bool(
         request.min_mod_revision
         or request.max_mod_revision
@@ -290,10 +294,10 @@ def _revision_filter(request: pb.RangeRequest) -> Callable[[KeyVersion], bool]:
     return matches
 
 
-def _select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[list[KeyVersion], int, bool]]:
+def select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[list[KeyVersion], int, bool]]:
     """Return the versions for the response, the number of keys in the range, and whether the limit truncated it."""
     limit, order = request.limit, request.sort_order
-    is_by_key, has_filter = request.sort_target not in _SORT_KEYS, _has_filter(request)
+    is_by_key, has_filter = request.sort_target not in _SORT_KEYS, has_revision_filter(request)
     lookup_limit: int | None = None
     """Only this many keys from the start of the range are needed. None means all of them."""
     if request.count_only:
@@ -354,7 +358,7 @@ class _SortingRangeCollector(_RangeCollector):
 
     def __init__(self, request: pb.RangeRequest) -> None:
         super().__init__()
-        self._matches = _revision_filter(request) if _has_filter(request) else None
+        self._matches = _revision_filter(request) if has_revision_filter(request) else None
         self._sort_key = _SORT_KEYS.get(request.sort_target)
         self._is_by_value = request.sort_target == pb.RangeRequest.VALUE
         self._is_descending = request.sort_order == pb.RangeRequest.DESCEND

@@ -12,7 +12,7 @@ not its later ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from heapq import merge
 
 from quorate.common.runtime.steps import TURN_WORK, Steps, batches, sort_keys
@@ -59,6 +59,47 @@ class ReadView:
         if not self._overlay:
             return self._keyspace.get_many(keys, self._revision)
         return [version for version in map(self.get, keys) if version is not None]
+
+    def hidden_change_count(self) -> int:
+        """Return the number of changes that are newer than this view."""
+        return self._keyspace.history.count_since(self._revision + 1) - self._visible_changes
+
+    def candidate_count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of live and deleted keys in a range, which is at least the number in this view."""
+        return self._keyspace.live_keys.count(start, end) + self._keyspace.deleted_keys.count(start, end)
+
+    def scan(self, start: bytes, end: bytes | None) -> Iterator[list[KeyVersion]]:
+        """Yield the versions of a range in key order, in batches that may be empty.
+
+        Unlike `range_keys`, this keeps only its position between batches, so a slow reader holds no list of keys.
+        """
+        while True:
+            keys = self._keyspace.live_keys.take(start, end, TURN_WORK)
+            if self.hidden_change_count():
+                keys = sorted(keys + self._keyspace.deleted_keys.take(start, end, TURN_WORK))[:TURN_WORK]
+            yield self.get_many(keys)
+            if len(keys) < TURN_WORK:
+                return
+            start = keys[-1] + b"\0"
+
+    def count(self, start: bytes, end: bytes | None) -> Steps[int]:
+        """Count the keys of a range without listing them, by a scan or by undoing changes, whichever is shorter."""
+        count, first, hidden_count = 0, self._visible_changes, self.hidden_change_count()
+        if hidden_count > self.candidate_count(start, end):
+            for versions in self.scan(start, end):
+                count += len(versions)
+                yield TURN_WORK
+            return count
+        count = self._keyspace.live_keys.count(start, end)
+        stop = first + hidden_count
+        for offset in range(first, stop, TURN_WORK):
+            batch = self._keyspace.history.read_slice(self._revision + 1, offset, min(offset + TURN_WORK, stop))
+            for change in batch:
+                # Version 0 deleted the key, and version 1 created it.
+                if change.version <= 1 and change.key >= start and (end is None or change.key < end):
+                    count += -1 if change.version else 1
+            yield len(batch) // 2
+        return count
 
     def range_keys(
         self, start: bytes, end: bytes | None, limit: int | None, is_descending: bool

@@ -35,6 +35,7 @@ from quorate.net.wire.etcd.etcd_pb2 import (
 )
 from quorate.services.api import AuditSink
 from quorate.services.etcd.pipeline.decode import UnaryHandler
+from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH
 from quorate.services.etcd.store.txn import is_read_only
 
 MAX_LOGGED_ITEMS: Final = 20
@@ -77,7 +78,7 @@ def with_audit(
     for path in _ADMIN_METHODS:
         method = methods[path]
         wrapped[path] = (
-            StreamingMethod(partial(_AuditedAdminStream, method, audit, path, get_admin_principal))
+            StreamingMethod(partial(_AuditedRequestStream, method, audit, path, get_admin_principal))
             if isinstance(method, StreamingMethod)
             else UnaryMethod(partial(_handle_admin, method, audit, path, get_admin_principal))
         )
@@ -90,9 +91,12 @@ def with_audit(
         method = methods[path]
         assert isinstance(method, UnaryMethod)
         wrapped[path] = UnaryMethod(_audit_unary(path, request_type, summarize, method.handle, audit, get_principal))
-    watch = methods[_WATCH_PATH]
+    watch, range_stream = methods[_WATCH_PATH], methods[RANGE_STREAM_PATH]
     if audit.logs_reads:
-        assert isinstance(watch, StreamingMethod)
+        assert isinstance(watch, StreamingMethod) and isinstance(range_stream, StreamingMethod)
+        wrapped[RANGE_STREAM_PATH] = StreamingMethod(
+            partial(_AuditedRequestStream, range_stream, audit, RANGE_STREAM_PATH, get_principal)
+        )
         wrapped[_WATCH_PATH] = StreamingMethod(
             lambda call: _AuditedWatchStream(call, watch.open(call), audit, get_principal(call), watch_denial)
         )
@@ -197,8 +201,8 @@ class _AuditedAuthenticateCall(_AuditedCall):
             self._audit.record_denial("etcd", self._audit_principal, self.peer, self._name, outcome)
 
 
-class _AuditedAdminCall(_AuditedCall):
-    """Wraps an administrative call, and writes it to the audit log once, with its outcome."""
+class _AuditedRequestCall(_AuditedCall):
+    """Wraps an administrative call or a RangeStream, and writes it to the audit log once, with its outcome."""
 
     __slots__ = ("_path",)
 
@@ -208,7 +212,9 @@ class _AuditedAdminCall(_AuditedCall):
 
     def set_subject(self, message: bytes) -> None:
         """Decode the request and keep its subject for the audit record."""
-        request_type, describe = _ADMIN_METHODS[self._path]
+        request_type, describe = (
+            (RangeRequest, _describe_range) if self._path == RANGE_STREAM_PATH else _ADMIN_METHODS[self._path]
+        )
         with suppress(DecodeError):  # The handler reports it to the client.
             self.subject = describe(request_type.FromString(message))
 
@@ -234,7 +240,7 @@ def _handle_admin(
     if path == _ALARM_PATH and _is_alarm_query(message):
         method.handle(call, message)
         return
-    audited_call = _AuditedAdminCall(call, audit, path, get_principal(call))
+    audited_call = _AuditedRequestCall(call, audit, path, get_principal(call))
     audited_call.set_subject(message)
     method.handle(audited_call, message)
 
@@ -247,13 +253,13 @@ def _is_alarm_query(message: bytes) -> bool:
         return False
 
 
-class _AuditedAdminStream:
-    """Wraps the `StreamHandler` of an administrative request, and writes the request to the audit log."""
+class _AuditedRequestStream:
+    """Wraps the `StreamHandler` of a method with a single request, and writes the request to the audit log."""
 
     def __init__(
         self, method: StreamingMethod, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call
     ) -> None:
-        self._call = _AuditedAdminCall(call, audit, path, get_principal(call))
+        self._call = _AuditedRequestCall(call, audit, path, get_principal(call))
         self._handler = method.open(self._call)
 
     def on_message(self, message: bytes) -> None:

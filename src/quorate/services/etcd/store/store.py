@@ -432,6 +432,10 @@ class EtcdStore:
         """Return an incremental range read. Unless the request names a revision, it reads the one at its first step."""
         return PinnedRead(partial(self._range, request), estimate_range_cost(self._keyspace, request))
 
+    def view_at(self, revision: int) -> ReadView:
+        """Return a view that pins nothing. It is valid until `compacted_revision` exceeds `revision`."""
+        return ReadView(self._keyspace, revision)
+
     def _range(self, request: pb.RangeRequest, parts: ResponseParts) -> Steps[Result]:
         current_revision = self.revision
         error = revision_error(request.revision, current_revision, self.compacted_revision)

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorate.lab.simulation.workloads.etcd.client import WorkloadClient, prefix_end
 from quorate.lab.simulation.workloads.etcd.leases import grant_lease
+from quorate.lab.simulation.workloads.etcd.range_streams import use_range_stream
 from quorate.lab.simulation.workloads.etcd.values import delete_op, put_op
 from quorate.net.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
@@ -34,6 +35,8 @@ async def use_many_keys(client: WorkloadClient) -> None:
     ]
     txns = [TxnRequest(success=puts[start : start + PUTS_PER_TXN]) for start in range(0, len(puts), PUTS_PER_TXN)]
     await asyncio.gather(*map(client.etcd.call, txns))
+    # The keys that other clients change come after these, so they are read in a later step than the first message.
+    await use_range_stream(client, RangeRequest(key=prefix, range_end=b"\0"))
     sorted_read = RangeRequest(
         key=prefix,
         range_end=prefix_end(prefix),

@@ -61,7 +61,7 @@ async def check_snapshot(client: WorkloadClient) -> None:
         stream.send_last(b"")
         return b"".join([pb.SnapshotResponse.FromString(message).blob async for message in stream])
 
-    snapshot = await _call_random_member(client, send)
+    snapshot = await call_random_member(client, send)
     if snapshot is None:
         return
     assert sha256(snapshot[:-DIGEST_BYTES]).digest() == snapshot[-DIGEST_BYTES:], (
@@ -72,11 +72,17 @@ async def check_snapshot(client: WorkloadClient) -> None:
     range_result = store.range(pb.RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS))
     call.response = RangeResponse.FromString(range_result.body)
     call.response.header.CopyFrom(ResponseHeader(revision=store.revision))
+    record_read(client, call)
+    recorder.coverage["snapshots read"] += 1
+
+
+def record_read(client: WorkloadClient, call: Call) -> None:
+    """Add a read to the history that has just succeeded on a connection of its own."""
+    recorder = client.shared.recorder
     call.returned_at = recorder.now_s()
     recorder.connection_count += 1
     call.connection = recorder.connection_count
     recorder.history.calls.append(call)
-    recorder.coverage["snapshots read"] += 1
 
 
 async def compare_hashes(client: WorkloadClient) -> None:
@@ -90,7 +96,7 @@ async def compare_hashes(client: WorkloadClient) -> None:
             await _fetch_hash(channel, revision) for revision in range(first_revision, last_revision + 1)
         ]
 
-    response = await _call_random_member(client, send)
+    response = await call_random_member(client, send)
     if response is None:
         return
     first_revision, hashes = response
@@ -131,7 +137,7 @@ async def add_duplicate_member(client: WorkloadClient) -> None:
         await channel.unary(MEMBER_ADD_METHOD, request, CALL_TIMEOUT_S)
         return member
 
-    if (member := await _call_random_member(client, send)) is not None:
+    if (member := await call_random_member(client, send)) is not None:
         _report_violation(client, f"the existing member at {member.peerURLs[0]} was added a second time", "members")
 
 
@@ -155,7 +161,7 @@ async def use_lock_service(client: WorkloadClient) -> None:
         request = pb.LockRequest(name=lock[:-1], lease=lease.id).SerializeToString()
         return pb.LockResponse.FromString(await channel.unary(LOCK_METHOD, request, ACQUIRE_TIMEOUT_S))
 
-    response = await _call_random_member(client, send)
+    response = await call_random_member(client, send)
     if response is not None:
         acquired_at = recorder.now_s()
         read = await client.etcd.call(RangeRequest(key=claim_key))
@@ -174,7 +180,7 @@ async def use_lock_service(client: WorkloadClient) -> None:
     await release_lock(client, lease, claim_key)
 
 
-async def _call_random_member(client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
+async def call_random_member(client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
     """Run `send` on a new connection to a random member. Return `None` on an error or a timeout."""
     host, _, port = client.random.choice(client.shared.workload.servers).rpartition(":")
     channel = Channel(host, int(port))

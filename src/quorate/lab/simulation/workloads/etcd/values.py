@@ -132,7 +132,11 @@ async def pipeline_puts(client: WorkloadClient) -> None:
 
 
 async def use_range(client: WorkloadClient) -> None:
-    """Read a range of keys with random options, at the current revision or a past one."""
+    await client.etcd.call(random_range(client))
+
+
+def random_range(client: WorkloadClient) -> RangeRequest:
+    """Return a read of a range with random options, at the current revision or a past one."""
     random = client.random
     prefix = random.choice(PREFIXES)
     request = RangeRequest(key=prefix, range_end=prefix_end(prefix), serializable=random.random() < 0.4)
@@ -154,7 +158,7 @@ async def use_range(client: WorkloadClient) -> None:
         request.min_mod_revision = client.random_past_revision()
     if random.random() < 0.1:
         request.max_create_revision = client.random_past_revision()
-    await client.etcd.call(request)
+    return request
 
 
 async def read_past_revision(client: WorkloadClient) -> None:

@@ -26,6 +26,7 @@ from quorate.lab.simulation.workloads.etcd.maintenance import (
     compare_hashes,
     use_lock_service,
 )
+from quorate.lab.simulation.workloads.etcd.range_streams import use_range_stream
 from quorate.lab.simulation.workloads.etcd.values import (
     check_rejections,
     compact,
@@ -61,6 +62,7 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         use_register: 8.0,
         use_key: 4.0,
         use_range: 2.0,
+        use_range_stream: 0.4,
         read_past_revision: 1.0,
         write_multiple_registers: 1.0,
         use_nested_txn: 1.0,
