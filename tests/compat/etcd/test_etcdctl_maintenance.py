@@ -41,7 +41,6 @@ member list -w fields
 member add late --learner --peer-urls=http://127.0.0.1:1
 member add wrong --peer-urls=127.0.0.1:1
 member add none
-member update {member} --peer-urls=http://127.0.0.1:3
 member list
 member promote {member}
 member remove {member}
@@ -62,7 +61,10 @@ downgrade validate new
 snapshot save {file}
 compaction {r2} --physical
 endpoint hashkv -w json
+member add late --learner --peer-urls=http://127.0.0.1:1
+member update {member} --peer-urls=http://127.0.0.1:3
 """
+"""The update is last, because etcd 3.5.1 lists an updated learner as a voter."""
 
 
 def run_session(server: EtcdApiCluster, program: str, commands: str) -> Session:

@@ -109,9 +109,8 @@ class EtcdFrontend:
             config.memory,
             config.quota,
         )
-        watch_memory = config.memory.for_use(WATCHES)
         self._range_streams = RangeStreams(
-            store, self._read_queue, self._header, self._authenticator, config.scheduler, watch_memory
+            store, self._read_queue, self._header, self._authenticator, config.scheduler, config.memory.for_use(WATCHES)
         )
         self._write_queue = WriteQueue(
             group,
@@ -158,7 +157,13 @@ class EtcdFrontend:
             store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, config.quota
         )
         self._server = self._metrics.server = self._build_server(methods, group)
+        self._configure_fair_shares()
+
+    def _configure_fair_shares(self) -> None:
+        """Let the limits on connections and on watch memory tell clients apart, and evict the largest consumer."""
+        config, store = self._config, self._store
         config.connections.has_authentication = lambda: store.auth_store.enabled
+        watch_memory = config.memory.for_use(WATCHES)
         watch_memory.client_of, watch_memory.evict = config.connections.client_at, config.connections.evict
 
     def _build_server(self, methods: Mapping[str, Method], group: Group) -> GrpcServer:

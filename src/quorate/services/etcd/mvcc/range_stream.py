@@ -18,8 +18,12 @@ from quorate.services.etcd.mvcc.range import has_revision_filter, parse_range_en
 from quorate.services.etcd.mvcc.read_view import ReadView
 
 MAX_MESSAGE_KEYS: Final = TURN_WORK
-MAX_MESSAGE_BYTES: Final = 512 << 10
-"""Limits the keys and values of one message, unless it has only one key."""
+MAX_MESSAGE_BYTES: Final = 128 << 10
+"""Limits the keys and values of one message, unless it has only one key.
+
+A blocked stream buffers one message, and a connection pauses all of its calls at 4 MiB of unread responses. With this
+size, a client can leave about 30 streams unread.
+"""
 SELECTED_KEY_BYTES: Final = 24
 """The memory for the references to one key and its version while `select_versions` sorts."""
 CHANGED_KEY_BYTES: Final = 128
