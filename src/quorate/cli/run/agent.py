@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 import sys
 from functools import partial
@@ -80,6 +81,10 @@ def agent(
     The agent registers this host and its services with the cluster, runs their health checks, and serves the Consul
     API and DNS to local applications. It reads Consul's configuration files. Options override the files.
     """
+    # A reload that follows the start closely must wait for its handler, instead of ending the process.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    click.get_current_context().call_on_close(partial(signal.pthread_sigmask, signal.SIG_SETMASK, mask))
+
     from quorate.cli.run.agent_process import run_agent
     from quorate.services.consul.client_agent.config import AgentConfigError, load_config
 

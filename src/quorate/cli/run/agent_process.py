@@ -64,4 +64,5 @@ async def _serve(config: AgentConfig, load_config: Callable[[], AgentConfig], di
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_stop_signal, number)
     loop.add_signal_handler(signal.SIGHUP, agent.reload)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
     await agent.run()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import socket
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -100,6 +102,9 @@ def test_gossip_settings_produce_warnings_without_their_values(tmp_path: Path) -
         ("b.hcl", 'check { id = "x" ttl = "1s" service_id = "y" }', "which no file defines"),
         ("b.hcl", 'check { id = "x" args = ["true"] interval = "1s" }', "enable_local_script_checks"),
         ("b.hcl", "enable_script_checks = true", "use enable_local_script_checks"),
+        ("b.hcl", 'check { id = "x" ttl = 30 }', "ttl needs a unit"),
+        ("b.hcl", 'service { name = "x" meta { version = 1.10 } }', "Expected `str`"),
+        ("b.hcl", 'service { name = "x" namespace = "team" }', "not supported"),
         ("b.hcl", "server = true", "quorate node"),
         ("b.hcl", "telemetry {}", "telemetry is unknown or not supported"),
         ("b.hcl", 'acl { down_policy = "allow" }', "acl.down_policy"),
@@ -118,6 +123,7 @@ def test_error_names_the_invalid_file(tmp_path: Path, name: str, text: str, reas
     [
         ("--join q0,[::1]:9", 0, "is valid"),
         ("", 78, "pass --join"),
+        ("--join fd00::1", 78, "HOST:PORT"),
         ("--join http://q0", 78, "HOST:PORT"),
         ("--join q0 --config-dir missing", 78, "missing: No such file"),
         ("--join q0 --node a/b", 78, "node_name"),
@@ -132,3 +138,46 @@ def test_command_checks_its_options(arguments: str, code: int, text: str) -> Non
 def test_every_setting_is_documented(block: type[msgspec.Struct]) -> None:
     page = (ROOT / "docs/reference/consul-agent.md").read_text()
     assert [name for name in block.__struct_fields__ if f"{name}`" not in page and f"{name}." not in page] == []
+
+
+def test_service_files_have_the_defaults_of_consul(tmp_path: Path) -> None:
+    text = """service {
+      name = "web" namespace = "default" partition = "" weights { passing = 5 }
+      check { ttl = "1s" notes = "single" }
+      checks = [{ ttl = "1s" notes = "listed" }]
+    }"""
+    spelled_out = """service {
+      name = "web" weights { passing = 5 warning = 1 }
+      checks = [{ ttl = "1s" notes = "listed" }, { ttl = "1s" notes = "single" }]
+    }"""
+    expected = load(tmp_path, {"a.hcl": spelled_out}).registrations
+    assert load(tmp_path, {"a.hcl": text}).registrations == expected
+
+
+def test_types_are_not_inspected_again_for_each_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That made a reload of 500 services block the heartbeats for seconds."""
+    load(tmp_path, {"a.hcl": HCL})
+    monkeypatch.delattr(msgspec.structs, "fields")
+    load(tmp_path, {})
+
+
+@pytest.mark.parametrize(
+    ("text", "join", "address"),
+    [
+        ("", ("127.0.1.1", "10.0.0.2"), "10.0.0.1"),
+        ('bind_addr = "{{ GetPrivateIP }}"', ("127.0.0.1",), "10.0.0.1"),
+        ("", ("127.0.0.1",), "127.0.0.1"),
+    ],
+)
+def test_agent_on_the_host_of_a_server_avoids_a_loopback_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, join: tuple[str, ...], address: str
+) -> None:
+    class RoutedSocket(socket.socket):
+        def connect(self, target: Any) -> None:
+            self.source = "127.0.0.1" if target[0].startswith("127.") else "10.0.0.1"
+
+        def getsockname(self) -> tuple[str, int]:
+            return self.source, 0
+
+    monkeypatch.setattr(socket, "socket", RoutedSocket)
+    assert load(tmp_path, {"a.hcl": text}, join).find_address() == address

@@ -72,7 +72,9 @@ def monitor(request: Request) -> StreamingResponse:
         if (level := LOG_LEVELS.get(name.lower())) is None:
             raise ConsulError(400, f"Unknown log level: {name}")
         if not _LOGGER.isEnabledFor(level):
-            raise ConsulError(400, f"this node does not log at the level {name}; see log.level")
+            raise ConsulError(
+                400, f"this node does not log at the level {name}; see log.level, or an agent's log_level"
+            )
         if "logjson" in request.query:
             raise ConsulError(400, "Quorate does not support the parameter logjson")
 

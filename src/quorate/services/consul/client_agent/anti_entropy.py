@@ -47,6 +47,8 @@ REFUSED_RETRY_INTERVAL_S: Final = 5.0
 SYNC_WAIT_S: Final = 2.0
 """How long a request waits for its change to reach the catalog. It succeeds even if the change does not."""
 LEAVE_TIMEOUT_S: Final = 5.0
+FAILURE_SCAN_WRITES: Final = 25
+"""After this many writes, a long pass looks for checks that have failed since it began."""
 _REFUSAL_STATUSES: Final = (400, 403, 409, 413, 507)
 
 
@@ -183,7 +185,11 @@ class AntiEntropy(Component):
             _log.info("joined the cluster as the node %s", self.backend.node_name)
         self.is_registered, version, services = True, remote.version, self._state.services()
         updates = list(self._find_updates(services, remote))[::-1]
+        healthy_ids, write_count = {check.id for check in self._state.checks() if check.status != CRITICAL}, 0
         while updates:
+            write_count += 1
+            if write_count % FAILURE_SCAN_WRITES == 0 and self._is_due.is_set():
+                updates += self._take_failures(healthy_ids, updates)
             update = updates.pop()
             try:
                 version = await self._write("PUT", protocol.UPDATE_PATH, version, update.body)
@@ -199,6 +205,13 @@ class AntiEntropy(Component):
         self._index = remote.index
         return problem
 
+    def _take_failures(self, healthy_ids: set[str], pending: Sequence[_Update]) -> list[_Update]:
+        """Remove the failed checks from `healthy_ids` and return their writes, unless a pending one would undo them."""
+        written_ids = healthy_ids - {check["CheckID"] for update in pending for check in update.body.get("Checks", ())}
+        failed = [check for check in self._state.checks() if check.status == CRITICAL and check.id in written_ids]
+        healthy_ids.difference_update(check.id for check in failed)
+        return list(map(self._check_update, failed))
+
     def _find_updates(self, services: Sequence[Service], remote: NodeSummary) -> Iterator[_Update]:
         remote_services = {fold_case(each.id): each for each in remote.services}
         remote_checks = {fold_case(each.id): each for each in remote.checks}
@@ -207,7 +220,9 @@ class AntiEntropy(Component):
             if remote_checks.pop(fold_case(check.id), None) != protocol.summarize_check(check):
                 changed_checks[check.service_id].append(check)
         yield from map(self._check_update, changed_checks[""])
-        for service in services:
+        # The health of the instances that clients already use is more urgent than new instances.
+        urgent_ids = {fold_case(service_id) for service_id in changed_checks} & remote_services.keys()
+        for service in sorted(services, key=lambda each: fold_case(each.id) not in urgent_ids):
             stored = remote_services.pop(fold_case(service.id), None)
             yield from self._service_updates(service, stored, changed_checks[service.id])
         for stored in remote_services.values():

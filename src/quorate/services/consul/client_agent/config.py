@@ -5,6 +5,7 @@ Loading checks everything and changes nothing, so a reload with an invalid file 
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 import ssl
 from collections.abc import Iterator, Sequence
@@ -72,12 +73,15 @@ class AgentConfig:
         for address in (self.settings.advertise_addr, self.settings.bind_addr):
             if not AUTOMATIC_ADDRESS.fullmatch(address):
                 return address.strip("[]")
-        for host, port in map(parse_address, (*self.servers, _DOCUMENTATION_HOST)):
-            with suppress(OSError):
-                family, *_, target = min(socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM))  # IPv4 comes first.
-                with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                    probe.connect(target)  # This selects a route, and sends nothing.
-                    return str(probe.getsockname()[0])
+        loopback = ""
+        for address in filter(None, map(_source_address, self.servers)):
+            if not ipaddress.ip_address(address).is_loopback:
+                return address
+            loopback = loopback or address  # This server is on the same host, but the next one may not be.
+        if loopback and "GetPrivateIP" not in self.settings.advertise_addr + self.settings.bind_addr:
+            return loopback
+        if address := _source_address(_DOCUMENTATION_HOST):
+            return address
         raise OSError("this host has no route to the servers, so its address is unknown; pass --advertise")
 
 
@@ -110,6 +114,16 @@ def load_config(paths: Sequence[Path], join: Sequence[str], defaults: Members, o
     return AgentConfig(settings, servers, registrations, _server_tls(settings), _https_tls(settings), warnings)
 
 
+def _source_address(server: str) -> str:
+    """Return the local address from which this host reaches a server, or "" if there is no route."""
+    with suppress(OSError):
+        family, *_, target = min(socket.getaddrinfo(*parse_address(server), type=socket.SOCK_DGRAM))  # IPv4 is first.
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(target)  # This selects a route, and sends nothing.
+            return str(probe.getsockname()[0])
+    return ""
+
+
 @contextmanager
 def _blame(prefix: str) -> Iterator[None]:
     try:
@@ -135,6 +149,8 @@ def _ignore(file: Path, warnings: list[str], name: str, value: Any) -> bool:
         warnings.append(f"{file}: performance.raft_multiplier has no effect on a client agent")
         return True
     if value == FIXED_SETTINGS.get(name):
+        return True
+    if name.rpartition(".")[2] in ("namespace", "partition") and value in ("", "default"):
         return True
     if name in ADVICE:
         raise ValueError(f"the setting {name} is not supported: {ADVICE[name]}")

@@ -8,8 +8,9 @@ are combined by the same rules.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from difflib import get_close_matches
+from functools import cache
 from itertools import chain
 from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
@@ -76,7 +77,7 @@ def _merge(values: Sequence[Any], value_type: Any, path: str, is_ignored: IsIgno
         value = values[-1]
         if isinstance(value, str):
             value.encode()  # JSON can express an unpaired surrogate, which cannot be stored.
-        return json.dumps(value) if value_type is str and isinstance(value, int | float) else value
+        return json.dumps(value) if value_type is str and isinstance(value, int) else value
     if not all(isinstance(item, tuple) for item in items):
         raise ValueError(f"{path} must be a block or an object")
     members = [(name, value) for name, value in chain.from_iterable(items) if value is not None]
@@ -88,12 +89,19 @@ def _merge(values: Sequence[Any], value_type: Any, path: str, is_ignored: IsIgno
     return {name: _merge(given, arguments[1], f"{path}.{name}", is_ignored) for name, given in by_name.items()}
 
 
+@cache
+def _fields_of(struct_type: type) -> Mapping[str, msgspec.structs.FieldInfo]:
+    """Return a struct's fields by key. Evaluating its annotations takes milliseconds, too long for each block."""
+    return {field.name.replace("_", ""): field for field in msgspec.structs.fields(struct_type)}
+
+
 def _merge_fields(
     members: Sequence[tuple[str, Any]], struct_type: type[msgspec.Struct], prefix: str, is_ignored: IsIgnored
 ) -> dict[str, Any]:
-    fields = {field.name.replace("_", ""): field for field in msgspec.structs.fields(struct_type)}
+    fields = _fields_of(struct_type)
     by_key: dict[str, list[Any]] = {}
-    for name, value in members:
+    # Consul puts `check` after `checks`, and the default IDs depend on that order.
+    for name, value in sorted(members, key=lambda member: member[0].lower() == "check"):
         key = name.lower().replace("_", "")
         if (key := _SYNONYMS.get(key, key)) in fields:
             by_key.setdefault(key, []).append(value)

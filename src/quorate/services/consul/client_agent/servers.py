@@ -19,9 +19,9 @@ from urllib.parse import urlsplit
 import h11
 import msgspec
 
-from quorate.net.http1.client import CONNECT_TIMEOUT_S, ClientResponse, HttpClient, HttpConnection
+from quorate.net.http1.client import CONNECT_TIMEOUT_S, ClientResponse, EmptyResponseError, HttpClient, HttpConnection
 from quorate.net.http1.messages import AnyResponse, Response, StreamingResponse
-from quorate.services.consul.agent.protocol import AGENT_HEADER
+from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
 from quorate.services.consul.api.request import parse_query, parse_wait_s
 from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 
@@ -38,6 +38,9 @@ MAX_BUFFERED_BYTES: Final = 256 << 10
 """A larger response is passed on while it arrives."""
 _REFUSAL_STATUSES: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.LOOP_DETECTED)
 _REFUSAL_TEXTS: Final = (NO_LEADER.encode(), NODE_STOPPING.encode())
+_FOREIGN_STATUSES: Final = (301, 302, 307, 308, 401, 404, 405, 415, 501)
+"""No Quorate server responds with these to a request of `agent.protocol`."""
+_FOREIGN_PROBLEM: Final = f"this is not the Consul API of a Quorate server, which is usually on port {DEFAULT_PORT}"
 _FRAMING_HEADERS: Final = frozenset({"connection", "content-length", "content-type", "date", "transfer-encoding"})
 
 
@@ -68,6 +71,8 @@ class _Server:
     def __init__(self, address: str, tls: ssl.SSLContext | None) -> None:
         self.client = HttpClient(*parse_address(address), tls)
         self.has_failed = False
+        self.is_foreign = False
+        """Whether another program has this address. Its 404 must not reach a client as an empty result."""
         self.movable: dict[HttpConnection, None] = {}
         """The connections that wait for the response to an idempotent request."""
 
@@ -84,6 +89,7 @@ class ServerPool:
         """The configured servers in random order, and then the members that they have named."""
         self._current: _Server | None = None
         self._next_rebalance_s = 0.0
+        self._has_connected = False
 
     def __len__(self) -> int:
         return len(self._servers)
@@ -160,7 +166,7 @@ class ServerPool:
                 response, unfinished = await self._exchange(server, attempt, pause_bytes)
             except (OSError, h11.RemoteProtocolError) as error:
                 self._on_failure(server)
-                problems.append(f"{server.client.host}: {str(error) or 'timed out'}")
+                problems.append(f"{server.client.host}: {self._explain(error)}")
                 if not call.is_idempotent and not isinstance(error, ConnectionRefusedError):
                     raise OutcomeUnknownError(f"rpc error making call to {problems[-1]}") from None
                 if attempt_s + CONNECT_TIMEOUT_S + 1 < loop.time() < start_s + call.wait_s:
@@ -178,6 +184,7 @@ class ServerPool:
                 server.has_failed = False
             if is_heartbeat or self._current is None:
                 self._current = server
+            self._has_connected = True
             return response, unfinished
         if any(problem.endswith(NO_LEADER) for problem in problems):
             raise ServerError(500, NO_LEADER)
@@ -186,7 +193,9 @@ class ServerPool:
     async def _exchange(
         self, server: _Server, call: Call, pause_bytes: int | None
     ) -> tuple[ClientResponse, HttpConnection | None]:
-        client = server.client
+        client, is_internal = server.client, call.target.startswith(PATH_PREFIX)
+        if server.is_foreign and not is_internal:
+            raise ConnectionRefusedError(_FOREIGN_PROBLEM)
         headers = {**call.headers, "host": client.host, AGENT_HEADER: self._node_name}
         # A server adds up to a sixteenth to the wait.
         async with asyncio.timeout(call.timeout_s + call.wait_s * 17 / 16):
@@ -204,7 +213,22 @@ class ServerPool:
             return response, connection
         connection.is_reusable &= client is server.client  # A reload may have replaced the certificate.
         client.release(connection)
+        if is_internal:
+            server.is_foreign = response.status in _FOREIGN_STATUSES
+            if server.is_foreign:
+                raise ConnectionRefusedError(_FOREIGN_PROBLEM)
         return response, None
+
+    def _explain(self, error: Exception) -> str:
+        """Describe a failed request. Until a server has responded, the likely cause is a setting."""
+        text = str(error) or "timed out"
+        if "WRONG_VERSION_NUMBER" in text:
+            return f"{text} (this port does not use TLS, but ca_file or verify_outgoing enables it)"
+        is_closed = isinstance(error, EmptyResponseError | ConnectionResetError | ssl.SSLError)
+        if is_closed and not self._has_connected:
+            advice = "check cert_file and key_file" if self._tls else "set ca_file if it uses TLS"
+            return f"{text} (check that this is the port of the Consul API, and {advice})"
+        return text
 
     def _on_failure(self, server: _Server) -> None:
         server.has_failed = True
@@ -258,7 +282,8 @@ def token_header(token: str) -> dict[str, str]:
 
 def parse_address(address: str) -> tuple[str, int]:
     """Split `HOST` or `HOST:PORT`. Raises `ValueError`."""
-    parts = urlsplit(f"//{address}")
-    if not parts.hostname or parts.netloc != address or any(character in address for character in " =@{"):
-        raise ValueError(f"expected HOST or HOST:PORT, found {address[:40]!r}")
-    return parts.hostname.encode("idna").decode(), parts.port or DEFAULT_PORT
+    with suppress(ValueError):
+        parts = urlsplit(f"//{address}")
+        if parts.hostname and parts.netloc == address and not any(character in address for character in " =@{"):
+            return parts.hostname.encode("idna").decode(), parts.port or DEFAULT_PORT
+    raise ValueError(f"expected HOST or HOST:PORT, with an IPv6 address in brackets, but found {address[:40]!r}")

@@ -13,7 +13,12 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
-from quorate.services.consul.api.discovery.definitions import AgentServiceBody, CheckRegistrationBody, find_meta_error
+from quorate.services.consul.api.discovery.definitions import (
+    AgentServiceBody,
+    CheckRegistrationBody,
+    Weights,
+    find_meta_error,
+)
 from quorate.services.consul.api.process import LOG_LEVELS
 from quorate.services.consul.config import NODE_NAME
 from quorate.services.consul.dns_settings import DnsSettings, parse_recursor
@@ -58,11 +63,24 @@ class CheckSettings(CheckRegistrationBody):
 
     token: Secret = ""
 
+    def __post_init__(self) -> None:
+        for name in ("ttl", "interval", "timeout", "deregister_critical_service_after"):
+            if isinstance(value := getattr(self, name), int) and value:  # The API would take it for nanoseconds.
+                raise ValueError(f'{name} needs a unit, as in "{value}s"')
+
+
+class WeightSettings(Weights):
+    """A `weights` block. Unlike in the API, an omitted weight is 1."""
+
+    passing: int = 1
+    warning: int = 1
+
 
 class ServiceSettings(AgentServiceBody):
     """A `service` block."""
 
     token: Secret = ""
+    weights: WeightSettings | None = None
     checks: tuple[CheckSettings, ...] = ()
 
 

@@ -164,7 +164,7 @@ class RemoveClientAgent(Command, frozen=True, tag=43):
 # --- the catalog endpoints -----------------------------------------------------------------------
 
 
-def register(state: State, command: Register) -> Steps[bool | Failure]:
+def register(state: State, command: Register, *, is_from_agent: bool = False) -> Steps[bool | Failure]:
     table, name, service = state.table, command.node.name, command.service
     if service is not None and _is_protected_service(table, name, service.id):
         return _owned_by_agent(f'service "{service.id}"', name)
@@ -191,6 +191,9 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
                 yield from _delete_node(state, former.name)
             node = yield from _put_node(state, replace(command.node, is_agent=False), create_index)
     if service is not None:
+        if node.is_client and not is_from_agent and (old := rows.get_service(table, name, service.id)):
+            # Only the agent decides whether tags may be overridden, and clients often omit the field.
+            service = replace(service, enable_tag_override=old.enable_tag_override)
         yield from _put_service(state, replace(service, node=node.name, is_managed=False))
     yield from _put_checks(state, (replace(check, node=node.name, is_managed=False) for check in command.checks))
     return True
@@ -406,7 +409,7 @@ def update_client_agent(state: State, command: UpdateClientAgent) -> Steps[int |
         return failure
     else:
         result = yield from register(
-            state, Register(Node(name), command.service, command.checks, skip_node_update=True)
+            state, Register(Node(name), command.service, command.checks, skip_node_update=True), is_from_agent=True
         )
     if isinstance(result, Failure):
         return Failure(409, result.message)  # The agent takes status 500 for an outage.
