@@ -17,6 +17,7 @@ from quorate.net.grpc.client.connection import ClientStream
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.mvcc import range_stream, read_view
 from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH
 from quorate.services.etcd.store.store import EtcdStore
@@ -213,3 +214,10 @@ def test_only_a_sorted_stream_needs_memory_for_each_key(frontends: ClusterHarnes
     assert stream(frontends, pb.RangeRequest(**ALL_KEYS)).count == 1_000
     by_value = pb.RangeRequest(**ALL_KEYS, sort_target=pb.RangeRequest.VALUE)
     assert stream(frontends, by_value) is EtcdError.TOO_MANY_REQUESTS
+
+
+def test_only_a_serializable_stream_is_served_without_a_leader() -> None:
+    with running_frontends(1, EtcdConfig(request_timeout_ms=100)) as frontends:
+        frontends.run_on_loop(frontends.cluster.set_leader, None)
+        assert stream(frontends, pb.RangeRequest(key=b"k", serializable=True)).count == 0
+        assert stream(frontends, pb.RangeRequest(key=b"k")) is EtcdError.TIMEOUT
