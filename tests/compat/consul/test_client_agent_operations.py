@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.consul.client_agents import client_agent
-from tests.support.consul.servers import Agent, quorate_server, receive
+from tests.support.consul.servers import Agent, agent_of, quorate_server, receive
 from tests.support.e2e.cluster import eventually
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
@@ -94,3 +95,13 @@ def test_sighup_during_the_start_causes_a_reload(server: Agent, tmp_path: Path) 
             host.process.send_signal(signal.SIGHUP)
         eventually(lambda: host.process.poll() or server.get("catalog/service/late"), "the agent reloads")
         assert host.process.poll() is None
+
+
+def test_idle_agent_reports_that_it_is_cut_off(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    node = make_cluster(1, services=["consul"], spare_services=["dns"]).start().node(0)
+    with client_agent(tmp_path / "idle", [agent_of(node).address]) as host:
+        host.wait_until_joined()
+        host.api.put("agent/reload")  # This waits for the end of the pass.
+        node.kill()
+        host.wait_for_log("cannot send a heartbeat")
+        assert "No known Consul servers" in host.api.get("agent/self")["Stats"]["agent"]["sync_error"]

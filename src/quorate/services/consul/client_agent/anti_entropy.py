@@ -71,7 +71,7 @@ class AntiEntropy(Component):
         self.is_registered = False
         """Whether the catalog's node belonged to this agent at the last pass."""
         self.problem = ""
-        """Why the last pass was incomplete, or "" if it was complete."""
+        """Why the last pass was incomplete or a later heartbeat failed, or ""."""
         self._state = state
         self._servers = servers
         self._tokens = tokens
@@ -135,6 +135,7 @@ class AntiEntropy(Component):
                 await self._send_heartbeat()
             except ConsulError as error:
                 self._warn("cannot send a heartbeat", error)
+                self.problem, self._index = error.message, 0  # The next confirmed heartbeat starts a pass.
                 if isinstance(error, ServerError):
                     self._is_connected, interval_s = False, RETRY_INTERVAL_S
             # The jitter spreads out the agents after an outage.
