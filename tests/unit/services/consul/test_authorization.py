@@ -32,6 +32,8 @@ PUBLIC = [
     "GET acl/token/self",
     "GET agent/version",
     "GET catalog/connect/classified",
+    "GET internal/agent/permissions",
+    "POST internal/agent/dns",
 ]
 FILTERED = [
     "GET agent/checks",
@@ -108,6 +110,12 @@ WRITES: dict[str, Any] = {
     "PUT catalog/deregister": NODE,
     "PUT catalog/register": NODE | {"Service": {"Service": "new"}},
     "PUT event/fire/new": b"",
+    "PUT agent/force-leave/classified": b"",
+    "PUT internal/agent/heartbeat/classified": b"",
+    "GET internal/agent/node/classified": b"",
+    "PUT internal/agent/node/classified": {},
+    "DELETE internal/agent/node/classified": b"",
+    "PUT internal/agent/update/classified": {},
     "PUT kv/classified": b"",
     "PUT kv/classified?acquire=SESSION": b"",
     "DELETE kv/classified": b"",

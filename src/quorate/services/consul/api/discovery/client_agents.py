@@ -213,6 +213,7 @@ def permissions(request: Request) -> Response:
 
 
 async def answer_dns(request: Request) -> Response:
+    request.resolve_token()
     try:
         question = msgspec.json.decode(request.http.body[:MAX_DNS_QUESTION_BYTES], type=protocol.DnsQuestion)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
