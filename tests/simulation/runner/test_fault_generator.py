@@ -54,7 +54,7 @@ def test_injections_lie_within_the_phase() -> None:
 
 def test_every_fault_and_sequence_is_generated() -> None:
     generated = Counter(injection.fault for plan in _plans(100) for injection in plan)
-    assert set(generated) == set(FAULTS) - {*SHARDED_ONLY_FAULTS, *OBJECTS_ONLY_FAULTS}
+    assert set(generated) == set(FAULTS) - {*SHARDED_ONLY_FAULTS, *OBJECTS_ONLY_FAULTS, "consul-agents"}
     assert min(generated.values()) >= 5
     for sequence in SEQUENCES:
         assert sequence.faults <= set(FAULTS)

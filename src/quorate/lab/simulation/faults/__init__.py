@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from quorate.lab.simulation.faults.agents import AgentFaults
 from quorate.lab.simulation.faults.base import Fault, FaultContext
 from quorate.lab.simulation.faults.client_burst import WriteBurst
 from quorate.lab.simulation.faults.clocks import ClockDrift, ClockJump
@@ -89,6 +90,7 @@ _ALL: tuple[Fault, ...] = (
     PersistentSlowDisk(),
     GroupChurn(),
     Rollout(),
+    AgentFaults(),
     *SHARD_FAULTS,
 )
 

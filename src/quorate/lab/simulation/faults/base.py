@@ -34,6 +34,7 @@ class FaultContext:
     """Whether clients can be killed and restarted."""
     is_sharded: bool = False
     has_objects: bool = False
+    has_consul: bool = False
 
     def random_injection(
         self, random: Random, fault: str, duration_range_s: tuple[float, float], target: str = "", amount: float = 0.0

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from quorate.lab.simulation.faults import FAULTS, SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.faults.agents import KINDS
 from quorate.lab.simulation.runtime.plan import Injection
 
 UNTARGETED_FAULTS = frozenset(
-    {"leader-churn", "add-member", "write-burst", "group-churn", "rollout", *SHARDED_ONLY_FAULTS}
+    {"leader-churn", "add-member", "write-burst", "group-churn", "rollout", "consul-agents", *SHARDED_ONLY_FAULTS}
 )
 """Faults that choose their own targets."""
 MIN_INTERVAL_S = 0.001
@@ -43,6 +44,7 @@ AMOUNT_RANGES: Mapping[str, tuple[float, float]] = MappingProxyType(
         "group-churn": (MIN_INTERVAL_S, 1_000.0),
         **dict.fromkeys(SHARDED_ONLY_FAULTS, (MIN_INTERVAL_S, 1_000.0)),
         "rollout": (0.0, 1_000.0),
+        "consul-agents": (0.0, len(KINDS) - 1),
         "add-member": (0.0, 1.0),
         "remove-member": (0.0, 1.0),
         "wipe": (0.0, 1.0),

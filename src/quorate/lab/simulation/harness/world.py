@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from quorate.consensus.api.replica import Role
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster, client_host, node_host
@@ -36,6 +36,9 @@ from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.storage.datadir.metadata import CorruptIdentityError
 from quorate.storage.snapshots import CorruptSnapshotError
 from quorate.storage.wal.errors import CorruptWalError
+
+if TYPE_CHECKING:
+    from quorate.lab.simulation.harness.agent_host import AgentHost
 
 RESTART_DELAY_S = (0.25, 2.0)
 """Minimum and maximum time that the supervisor waits before it restarts a node."""
@@ -73,6 +76,8 @@ class World:
         self.cluster = cluster
         self.observer = observer
         self.clients = range(clients)
+        self.agents: list[AgentHost] = []
+        """The hosts of the Consul workload's client agents."""
         self.fault_state = FaultState(simulation, cluster, message_faults)
         self.coverage: Counter[str] = Counter() if coverage is None else coverage
         self.random = Random(f"{simulation.seed}/world")
@@ -233,7 +238,7 @@ class World:
         return [node_host(node) for node in self.cluster.all_node_ids]
 
     def client_hosts(self) -> list[str]:
-        return [client_host(client) for client in self.clients]
+        return [*map(client_host, self.clients), *(agent.host for agent in self.agents)]
 
     # --- crashes and restarts --------------------------------------------------------------------------
 

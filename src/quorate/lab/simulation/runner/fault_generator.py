@@ -23,6 +23,7 @@ from dataclasses import replace
 from random import Random
 
 from quorate.lab.simulation.faults import FAULTS, OBJECTS_ONLY_FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.faults.agents import AgentFaults
 from quorate.lab.simulation.faults.base import FaultContext
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import GroupChurn
@@ -58,6 +59,8 @@ SHARD_FAULT_PROBABILITY = 0.65
 """The fraction of sharded runs that have each of the faults in `faults.shards`."""
 OBJECTS_FAULT_PROBABILITY = 0.4
 """The fraction of the objects workload's runs that have each of `OBJECTS_ONLY_FAULTS`."""
+AGENT_FAULT_PROBABILITY = 0.85
+"""The fraction of the Consul workload's runs in which the client agents have faults of their own."""
 RARE_SCENARIO_PROBABILITY = 0.5
 """The fraction of seeds that include a rare-path scenario."""
 RARE_SCENARIO_MIN_RUN_S = 20.0
@@ -82,6 +85,12 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
         injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
     for name in OBJECTS_ONLY_FAULTS if context.has_objects else ():
         injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, OBJECTS_FAULT_PROBABILITY)
+    if context.has_consul:
+        faults = _generate_lasting(Random(f"{seed}/agents"), context, names, AgentFaults.name, AGENT_FAULT_PROBABILITY)
+        for hang in injections:
+            if hang.fault == HungDisk.name:  # Any other fault would disable its check.
+                faults = _clear_period(faults, context, hang.at_s, hang.at_s + hang.for_s)
+        injections += faults
     return tuple(sorted(injections, key=lambda injection: injection.at_s))
 
 
@@ -100,7 +109,7 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     These are background faults, bursts and possibly a rare-path scenario.
     """
     random = Random(f"{seed}/faults")
-    lasting = (PersistentSlowDisk.name, GroupChurn.name, HungDisk.name, PersistentHungDisk.name)
+    lasting = (PersistentSlowDisk.name, GroupChurn.name, HungDisk.name, PersistentHungDisk.name, AgentFaults.name)
     excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, *OBJECTS_ONLY_FAULTS, *lasting}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
     if not enabled:

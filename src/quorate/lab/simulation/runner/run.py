@@ -38,6 +38,7 @@ from quorate.lab.simulation.faults import (
     SHARDED_ONLY_FAULTS,
     FaultContext,
 )
+from quorate.lab.simulation.faults.agents import AgentFaults
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import choose_late_service
 from quorate.lab.simulation.faults.hung_disk import can_serve_without
@@ -162,6 +163,7 @@ def impossible_faults(plan: Plan) -> tuple[str, ...]:
     return (
         *(SHARDED_ONLY_FAULTS if plan.shards == 1 else ()),
         *(() if has_objects else OBJECTS_ONLY_FAULTS),
+        *(() if "consul" in service_names(plan.service) else [AgentFaults.name]),
         *(() if has_objects and plan.nodes >= MIN_NODES_FOR_RECOVERY else [RecoverShards.name]),
     )
 
@@ -211,7 +213,8 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
         options.nodes, options.clients, FAULTS_START_S, options.duration_s, base_protocols, clients_can_restart
     )
     has_objects = service is None and "objects" in service_names(options.service)
-    setting = replace(setting, is_sharded=options.shards > 1, has_objects=has_objects)
+    has_consul = service is None and "consul" in service_names(options.service)
+    setting = replace(setting, is_sharded=options.shards > 1, has_objects=has_objects, has_consul=has_consul)
     faults = options.faults
     if any(quorum_sizes(name) is not None for name in protocols):
         faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)

@@ -144,6 +144,11 @@ class ClientAgent:
         self._apply(config)
         self._state.restore(saved)
 
+    @property
+    def store(self) -> ConsulStore:
+        """The agent's own node, services and checks."""
+        return self._backend.store
+
     async def run(self) -> None:
         """Serve until `stop` is called. Raises `OSError` if an address cannot be bound."""
         router = AgentRouter(self._backend, self._servers, self._local_routes())

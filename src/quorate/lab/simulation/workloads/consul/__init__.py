@@ -2,5 +2,5 @@
 
 `values`, `locks`, `watches` and `heartbeats` hold the clients' activities. They record registers for the
 linearizability checker, and sessions and indexes in the `ConsulHistory` of `checker`. `workload` runs the clients and
-inspects the healed cluster.
+inspects the healed cluster. `agents` holds the activities for the client agents, which `agent_checker` runs and checks.
 """

@@ -11,6 +11,7 @@ import msgspec
 
 from quorate.lab.simulation.harness.workload import ClientWorld, Workload, is_variant_seed
 from quorate.lab.simulation.workloads.activities import ActivityClient
+from quorate.lab.simulation.workloads.consul.agent_checker import AgentChecker
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory, IndexedRead
 from quorate.net.http1.client import HttpClient
 
@@ -22,7 +23,8 @@ NO_RESPONSE: Final = 0
 NOT_SENT: Final = -1
 """Values of `Reply.status` for requests without an HTTP response."""
 NO_LEADER: Final = b"No cluster leader"
-"""The error for a request that was not executed and never will be."""
+NO_SERVERS: Final = b"No known Consul servers"
+"""The errors for a request that was not executed and never will be."""
 INTERNAL_ERROR: Final = b"internal error"
 """Marks a handler's unexpected exception, which has the same status as an outage."""
 
@@ -45,7 +47,7 @@ class Reply:
     @property
     def was_refused(self) -> bool:
         """Whether the request certainly had no effect."""
-        return self.status == NOT_SENT or self.body == NO_LEADER
+        return self.status == NOT_SENT or self.body == NO_LEADER or self.body.startswith(NO_SERVERS)
 
     def json(self) -> Any:
         """Return the decoded body, or None if there is no result."""
@@ -57,16 +59,18 @@ class WorkloadClient(ActivityClient):
 
     call_cost = 2  # Simulating an HTTP request takes about twice as much CPU time as one of the other APIs.
 
-    def __init__(self, workload: Workload, history: ConsulHistory, world: ClientWorld) -> None:
+    def __init__(self, workload: Workload, history: ConsulHistory, agents: AgentChecker, world: ClientWorld) -> None:
         super().__init__(workload, world)
         self.world = world
         self.history = history
+        self.agents = agents
         self.coverage = world.coverage
         self.simulation = workload.simulation
         self.has_shared_agent = is_variant_seed(workload.plan.seed)
         """Whether all nodes act as one agent, which must never fail."""
         self.server = self.random.choice(world.servers)
-        self._pools = {server: HttpClient(host_of(server), int(server.rpartition(":")[2])) for server in world.servers}
+        servers = [*world.servers, *(host.address for host in agents.hosts)]
+        self._pools = {server: HttpClient(host_of(server), int(server.rpartition(":")[2])) for server in servers}
         self._call_count = 0
 
     def call_count(self) -> int:

@@ -12,6 +12,8 @@ from quorate.lab.checking.models import KV
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.operator import members_of
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.workloads.consul.agent_checker import NODE_NAMES, AgentChecker
+from quorate.lab.simulation.workloads.consul.agents import change_agent_node, create_agent_session, register_with_agent, use_keys_through_agent
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory
 from quorate.lab.simulation.workloads.consul.client import WorkloadClient, describe_http
 from quorate.lab.simulation.workloads.consul.heartbeats import send_heartbeats
@@ -36,6 +38,10 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         check_and_set: 2.0,
         use_transaction: 1.5,
         use_pair: 1.5,
+        use_keys_through_agent: 1.5,
+        register_with_agent: 0.3,
+        change_agent_node: 0.15,
+        create_agent_session: 0.15,
         use_session: 0.05,
         use_lock: 0.1,
         fail_bound_check: 0.2,
@@ -65,13 +71,14 @@ class ConsulClients:
     def __init__(self, workload: Workload) -> None:
         self.history = ConsulHistory()
         self._workload = workload
+        self._agents = AgentChecker(workload)
 
     def scenario(self) -> Scenario:
-        return Scenario(self.run_client, self.inspect, KV, find_violations=self.history.violations)
+        return Scenario(self.run_client, self.inspect, KV, find_violations=self.history.violations, unsettled_reason=self._agents.unsettled_reason)
 
     async def run_client(self, world: ClientWorld) -> None:
         """Run one client until the workload stops."""
-        client = WorkloadClient(self._workload, self.history, world)
+        client = WorkloadClient(self._workload, self.history, self._agents, world)
         weights = client.activity_weights(BASE_WEIGHTS, ROLE_WEIGHTS)
         while client.should_continue():
             if client.random.random() < SWITCH_PROBABILITY:
@@ -82,7 +89,7 @@ class ConsulClients:
 
     async def inspect(self, world: ClientWorld) -> None:
         """Wait for the cluster to settle after all clients have ended, and read the registers a last time."""
-        client = WorkloadClient(self._workload, self.history, world)
+        client = WorkloadClient(self._workload, self.history, self._agents, world)
         deadline_s = world.now_s() + SETTLE_TIMEOUT_S
         while (problem := await self._find_unsettled(client)) is not None:
             check, text = problem
@@ -100,6 +107,7 @@ class ConsulClients:
         if not all(reply.is_answer for reply in replies):
             return "", ""
         nodes, checks, sessions, locks = (reply.json() or () for reply in replies)
+        checks = [check for check in checks if check["Node"] not in NODE_NAMES]
         if problem := self._find_unhealthy_agents(client, nodes, checks):
             return "agent health", problem
         if unexpired := [each["CheckID"] for each in checks if each["ServiceID"] and each["Status"] != "critical"]:
@@ -136,6 +144,10 @@ CONSUL: Final = SimulatedService(
     clients_can_restart=False,
     required_coverage=(
         *("get", "put", "delete", "cas", "cas conflicts", "txns succeeded", "txns failed", "unknown outcomes"),
+        *("requests through agents", "agent registrations", "agent nodes changed", "delayed agent writes rejected"),
+        *("agents crashed", "agents stopped", "agents paused", "agents partitioned", "agents reloaded"),
+        *("agent connections reset", "agent disks broken", "agent clocks skewed", "namesakes started"),
+        *("agents failed", "agents recovered", "agent nodes removed", "sessions ended with agents"),
         *("default reads", "consistent reads", "stale reads"),
         *("sessions renewed", "sessions expired", "sessions destroyed", "sessions ended by checks"),
         *("locks acquired", "locks released", "held locks refused", "free locks refused"),
