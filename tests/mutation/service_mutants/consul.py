@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
+_AGENT: Final = "quorate.services.consul.client_agent"
 _BLOCKING: Final = "quorate.services.consul.api.blocking"
 _CATALOG: Final = "quorate.services.consul.store.catalog"
 _CHECK_RUNNER: Final = "quorate.services.consul.agent.check_runner"
@@ -133,5 +134,57 @@ MUTANTS: Final = (
         Change(
             _LIVENESS, "if not self._is_name_taken():", "if not self._is_name_taken() and self._owner != SHARED_OWNER:"
         ),
+    ),
+    _mutant(
+        "client_agent_keeps_removed_services",
+        "Anti-entropy: a client agent keeps services in the catalog that it does not have",
+        Change(f"{_AGENT}.anti_entropy", "for stored in remote_services.values():", "for stored in ():"),
+    ),
+    _mutant(
+        "client_agent_acknowledges_before_saving",
+        "Durability: a client agent acknowledges a registration that only the periodic save will write",
+        Change(f"{_AGENT}.routes", "await backend.component(StateWriter).save()", "pass"),
+    ),
+    _mutant(
+        "client_agent_repeats_unknown_write",
+        "Linearizability: a client agent sends a write with an unknown outcome to the next server",
+        Change(
+            f"{_AGENT}.servers",
+            "if not call.is_idempotent and not isinstance(error, ConnectionRefusedError):",
+            "if False:",
+        ),
+    ),
+    _mutant(
+        "client_agent_stays_failed",
+        "Agent health: a client agent that was marked as failed does not report that it is alive",
+        Change(
+            f"{_AGENT}.anti_entropy",
+            "if not remote.is_alive or has_new_meta or self._may_have_delayed_write:",
+            "if has_new_meta:",
+        ),
+    ),
+    _mutant(
+        "client_agent_accepts_old_version",
+        "Write order: a delayed write of a client agent undoes a later one",
+        Change(_CATALOG, "0 < version == state", "0 < version <= state"),
+    ),
+    _mutant(
+        "client_agent_name_not_reserved",
+        "Agent name: a namesake replaces a healthy client agent",
+        Change(_CATALOG, " or (old.is_client and rows.is_alive(state.table, old.name))", ""),
+    ),
+    _mutant(
+        "client_agent_heartbeat_not_renewed",
+        "Agent health: a server confirms a heartbeat without restarting the client agent's timer",
+        Change(
+            "quorate.services.consul.api.discovery.client_agents",
+            "if index and not await liveness.renew(name):",
+            "if False:",
+        ),
+    ),
+    _mutant(
+        "client_agent_never_fails",
+        "Agent health: the timer of a dead client agent does not fire",
+        Change("quorate.services.consul.agent.client_liveness", "Timer(AGENT_TIMEOUT_MS,", "Timer(REMOVE_AFTER_MS,"),
     ),
 )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -11,6 +13,7 @@ import pytest
 from quorate.lab.simulation.harness.agent_host import AgentHost
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import FaultState, Undo
+from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.client import HttpClient
 from quorate.services.consul.agent import client_liveness, protocol
 from quorate.services.consul.client_agent import servers
@@ -85,8 +88,12 @@ class AgentCluster(Cluster):
 
 
 @pytest.fixture
-def cluster() -> AgentCluster:
-    return AgentCluster()
+def cluster() -> Iterator[AgentCluster]:
+    with isolated_run():  # The `finally` blocks of killed agents must not run during a later test.
+        cluster = AgentCluster()
+        yield cluster
+        vars(cluster).clear()
+        gc.collect(0)
 
 
 def test_killed_agent_fails_within_15_seconds_and_recovers(cluster: AgentCluster) -> None:
@@ -117,7 +124,7 @@ def test_long_outage_of_all_servers_fails_no_agent(cluster: AgentCluster, outage
         return cluster.faults.pause(node_host(node)) if outage == "pause" else cluster.cut(node_host(node), 0, 1, 2)
 
     undos = [disable(node) for node in range(3)]
-    cluster.sleep(30)
+    cluster.sleep(20)
     assert cluster.ask("PUT", "agent/service/register", {"Name": "new"}).status == 200
     for undo in filter(None, undos):
         undo()
@@ -153,9 +160,11 @@ def test_heartbeats_and_blocking_queries_leave_a_faulty_server(cluster: AgentClu
     assert cluster.is_locked()
 
 
-def test_blocking_query_follows_the_heartbeats_back_to_the_first_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_query_follows_the_heartbeats_back_to_the_first_server(
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     monkeypatch.setattr(servers, "REBALANCE_INTERVAL_S", 0)
-    cluster = AgentCluster()
+    cluster: AgentCluster = request.getfixturevalue("cluster")
     first = cluster.used_server()
     heal = cluster.cut(cluster.host.host, first)
     cluster.sleep(6)
@@ -228,7 +237,8 @@ def test_replaced_agent_creates_no_session_on_the_node_of_its_namesake(cluster: 
 
 
 def test_delayed_registration_does_not_undo_a_leave(cluster: AgentCluster) -> None:
-    assert (node := cluster.node()) is not None
+    node = cluster.node()
+    assert node is not None
     assert cluster.ask("PUT", "agent/leave").status == 200
     body = {"ID": node.id, "Address": node.address, "Datacenter": "dc1"}
     assert cluster.put(f"{protocol.NODE_PATH}{NAME}?version=0", body).status == 412

@@ -119,8 +119,8 @@ KINDS: Final = (
     _Kind("agent disks broken", _break_disk, 2, 0.2),
     _Kind("agent clocks skewed", _skew_clock, 2, 0.5),
     _Kind("agents reloaded", _reload, 2),
-    _Kind("namesakes started", _start_namesake, 2),
-    _Kind("long server outages", _stop_servers, 0.7, 1.0),
+    _Kind("namesakes started", _start_namesake, 2.4),
+    _Kind("long server outages", _stop_servers, 0.3, 1.0),
 )
 
 

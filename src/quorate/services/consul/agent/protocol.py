@@ -60,7 +60,7 @@ class RowSummary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeSummary(msgspec.Struct, frozen=True):
-    """The catalog's state of one node, which its agent compares with its own. An unknown node has the defaults."""
+    """The catalog's state of one node, which its agent compares with its own. An unknown node has only a version."""
 
     version: int = 0
     index: int = 0

@@ -79,6 +79,10 @@ class AntiEntropy(Component):
         self._last_pass_done = asyncio.Event()
         self._next_pass_done = asyncio.Event()
         self._is_connected = True
+        self._name_reserved_until_ms = 0
+        """Until this time, the last confirmed heartbeat keeps a namesake from taking the node."""
+        self._may_have_delayed_write = True
+        """Whether a write with an unknown outcome, possibly of the previous process, can still take effect."""
         self._written_tags: dict[str, tuple[str, ...]] = {}
         """The tags of each local service at the last pass. See `_with_overridden_tags`."""
         self._tasks: list[asyncio.Task[None]] = []
@@ -109,6 +113,11 @@ class AntiEntropy(Component):
             with suppress(TimeoutError):
                 async with asyncio.timeout(SYNC_WAIT_S):
                     await done.wait()
+
+    async def confirm_registration(self) -> bool:
+        """Return whether the catalog's node still belongs to this agent. Raises `ConsulError`."""
+        is_reserved = self.backend.group.now_ms() < self._name_reserved_until_ms
+        return self.is_registered and (is_reserved or self._owns(await self._read_node()))
 
     async def leave(self) -> None:
         """Stop, and remove the node from the catalog. If that fails, the servers soon mark the agent as failed."""
@@ -143,7 +152,10 @@ class AntiEntropy(Component):
         call = self._call("PUT", protocol.HEARTBEAT_PATH)._replace(
             body=identity, timeout_s=protocol.HEARTBEAT_TIMEOUT_S
         )
+        sent_ms = self.backend.group.now_ms()
         response = decode_response(await self._servers.heartbeat(call), protocol.HeartbeatResponse)
+        # The other half of the timeout is left for the request that relies on the name.
+        self._name_reserved_until_ms = sent_ms + protocol.AGENT_TIMEOUT_MS // 2 if response.index else 0
         if not self._is_connected:
             _log.info("the servers respond again")
         if not self._is_connected or not response.index or response.index != self._index:
@@ -194,8 +206,9 @@ class AntiEntropy(Component):
                 self._warn(f"cannot write the {update.subject} to the catalog", error)
                 updates += update.fallbacks
         self._written_tags = {service.id: service.tags for service in services}
-        if not remote.is_alive or _own_meta(remote.meta) != _own_meta(self._state.node.meta):
-            await self._register_node(version)
+        has_new_meta = _own_meta(remote.meta) != _own_meta(self._state.node.meta)
+        if not remote.is_alive or has_new_meta or self._may_have_delayed_write:
+            await self._register_node(version)  # This raises the version, even if it changes nothing else.
         self._index = remote.index
         return problem
 
@@ -257,7 +270,13 @@ class AntiEntropy(Component):
 
     async def _write(self, method: str, path: str, version: int, body: Json) -> int:
         call = self._call(method, path, f"?version={version}")._replace(body=msgspec.json.encode(body))
-        return decode_response(await self._servers.request(call), int)
+        try:
+            version = decode_response(await self._servers.request(call), int)
+        except ServerError:
+            self._may_have_delayed_write = True
+            raise
+        self._may_have_delayed_write = False
+        return version
 
     def _call(self, method: str, path: str, query: str = "") -> Call:
         return Call(method, path + self.backend.node_name + query, token_header(self._tokens.get("agent")))

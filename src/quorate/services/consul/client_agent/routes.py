@@ -28,6 +28,7 @@ from quorate.services.consul.store.state import Command
 
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 _FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/force-leave/")
+_MAINTENANCE_PATHS: Final = ("/v1/agent/maintenance", "/v1/agent/service/maintenance/")
 _FORWARDED_HEADERS: Final = ("accept", "authorization", "cache-control", "content-type", "user-agent")
 _TOKEN: Final = re.compile(r"[ -~]{0,1024}")
 
@@ -90,6 +91,8 @@ class AgentRouter:
         result = self._local_router.handle(request.http)
         response = await result if isinstance(result, Awaitable) else result
         if isinstance(response, Response):
+            if response.status == HTTPStatus.OK and request.http.path.startswith(_MAINTENANCE_PATHS):
+                await self._backend.component(StateWriter).save()  # The retry after a failed save submits nothing.
             return replace(response, headers=response.headers + self._tokens.response_headers(request.http))
         return response
 
@@ -115,5 +118,5 @@ class AgentRouter:
     async def _require_registration(self) -> None:
         """Let a new session find this agent's current checks. It must never be bound to a namesake's node."""
         await self._anti_entropy.wait_until_current()
-        if not self._anti_entropy.is_registered:
+        if not await self._anti_entropy.confirm_registration():
             raise ServerError(500, f"Missing node registration: {self._anti_entropy.problem or 'the agent is joining'}")

@@ -130,7 +130,7 @@ class ServerPool:
             first = self._servers[self._configured[0]]
         response, _ = await self._send(call, first, is_heartbeat=True)
         for server in self._servers.values():
-            if server.has_failed:
+            if server is not self._current:  # No heartbeat would reveal that this server hangs.
                 _abandon(server)
         return response
 
@@ -166,6 +166,8 @@ class ServerPool:
                 if attempt_s + CONNECT_TIMEOUT_S + 1 < loop.time() < start_s + call.wait_s:
                     # A blocking query can outlast a rolling restart, so the earlier failures no longer count.
                     untried = [each for each in self._servers.values() if each is not server]
+                elif self._current and self._current not in untried and loop.time() < start_s + call.timeout_s:
+                    untried.append(self._current)  # It has responded to another request since it failed this one.
                 continue
             if response.status in _REFUSAL_STATUSES or (response.status == 500 and response.body in _REFUSAL_TEXTS):
                 self._on_failure(server)

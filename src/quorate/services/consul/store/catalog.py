@@ -383,7 +383,7 @@ def _as_managed(state: State, check: Check) -> Check:
 
 def register_client_agent(state: State, command: RegisterClientAgent) -> Steps[int | Failure]:
     node = replace(command.node, is_agent=True, is_client=True)
-    if state.index_of(rows.client_agent_key(node.name)) != command.version:
+    if client_agent_version(state, node.name) != command.version:
         return _version_mismatch()
     old = rows.get_node(state.table, node.name)
     if old is not None and (old.is_client, old.id, old.address) != (True, node.id, node.address):
@@ -418,6 +418,11 @@ def remove_client_agent(state: State, command: RemoveClientAgent) -> Steps[int |
         return _version_mismatch()
     yield from _delete_node(state, command.node)
     return 0
+
+
+def client_agent_version(state: State, node: str) -> int:
+    """Return an agent's version. That of an unknown agent rises too, so a delayed registration cannot undo a leave."""
+    return state.index_of(rows.client_agent_key(node)) or state.index_of(rows.AGENT_REMOVAL_INDEX_KEY)
 
 
 def _has_version(state: State, node: str, version: int) -> bool:
@@ -472,6 +477,8 @@ def _delete_node(state: State, name: str) -> Steps[bool]:
     state.delete(rows.node_key(name))
     _unlink(state, rows.node_links(node))
     _touch(state, rows.NODES_INDEX_KEY)
+    if node.is_client:
+        _touch(state, rows.AGENT_REMOVAL_INDEX_KEY)
     _delete_index_rows(state, rows.node_index_key(name), rows.node_checks_index_key(name))
     return True
 

@@ -190,6 +190,8 @@ NODE_CHECKS_INDEX_PREFIX: Final = b"ciC"
 NODES_INDEX_KEY: Final = b"cin"
 SERVICES_INDEX_KEY: Final = b"cis"
 CHECKS_INDEX_KEY: Final = b"cic"
+AGENT_REMOVAL_INDEX_KEY: Final = b"cia"
+"""Holds the index at which a client agent's node was last deleted."""
 DELETION_INDEX_KEY: Final = b"cid"
 """Holds the index at which an index row was last deleted."""
 

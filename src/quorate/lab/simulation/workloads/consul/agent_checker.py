@@ -148,7 +148,9 @@ class AgentChecker:
         service = rows.get_service(host.agent.store.table, host.node_name, instance.id)
         found = service.port if service else DEREGISTERED if instance.acknowledged else UNREGISTERED
         if found not in possible:
-            self._fail("agent durability", f"{host.name} has {instance.id} in state {found}, expected one of {possible}")
+            self._fail(
+                "agent durability", f"{host.name} has {instance.id} in state {found}, expected one of {possible}"
+            )
 
     def _check_node(self, store: ConsulStore, name: str) -> None:
         node, is_alive = rows.get_node(store.table, name), rows.is_alive(store.table, name)

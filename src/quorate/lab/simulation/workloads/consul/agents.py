@@ -1,4 +1,4 @@
-"""Workload activities that use client agents, or change their nodes in the catalog. `agent_checker` checks the effects."""
+"""Workload activities that use client agents, or change their nodes in the catalog. See `agent_checker`."""
 
 from __future__ import annotations
 

@@ -13,7 +13,12 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.operator import members_of
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
 from quorate.lab.simulation.workloads.consul.agent_checker import NODE_NAMES, AgentChecker
-from quorate.lab.simulation.workloads.consul.agents import change_agent_node, create_agent_session, register_with_agent, use_keys_through_agent
+from quorate.lab.simulation.workloads.consul.agents import (
+    change_agent_node,
+    create_agent_session,
+    register_with_agent,
+    use_keys_through_agent,
+)
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory
 from quorate.lab.simulation.workloads.consul.client import WorkloadClient, describe_http
 from quorate.lab.simulation.workloads.consul.heartbeats import send_heartbeats
@@ -38,10 +43,10 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         check_and_set: 2.0,
         use_transaction: 1.5,
         use_pair: 1.5,
-        use_keys_through_agent: 1.5,
-        register_with_agent: 0.3,
-        change_agent_node: 0.15,
-        create_agent_session: 0.15,
+        use_keys_through_agent: 0.5,
+        register_with_agent: 0.1,
+        change_agent_node: 0.05,
+        create_agent_session: 0.05,
         use_session: 0.05,
         use_lock: 0.1,
         fail_bound_check: 0.2,
@@ -57,6 +62,9 @@ ROLE_WEIGHTS: Final[Sequence[Mapping[Activity, float]]] = (
     MappingProxyType({use_lock: 4.0, use_session: 3.0}),
     MappingProxyType({watch_service: 15.0, fail_bound_check: 3.0, send_heartbeats: 1.0}),
     MappingProxyType({check_and_set: 3.0, use_transaction: 3.0, fail_bound_check: 1.0, send_heartbeats: 0.7}),
+    MappingProxyType(
+        {use_keys_through_agent: 60.0, register_with_agent: 14.0, change_agent_node: 6.0, create_agent_session: 3.0}
+    ),
 )
 """Additional weights for each role."""
 SWITCH_PROBABILITY: Final = 0.1
@@ -74,7 +82,13 @@ class ConsulClients:
         self._agents = AgentChecker(workload)
 
     def scenario(self) -> Scenario:
-        return Scenario(self.run_client, self.inspect, KV, find_violations=self.history.violations, unsettled_reason=self._agents.unsettled_reason)
+        return Scenario(
+            self.run_client,
+            self.inspect,
+            KV,
+            find_violations=self.history.violations,
+            unsettled_reason=self._agents.unsettled_reason,
+        )
 
     async def run_client(self, world: ClientWorld) -> None:
         """Run one client until the workload stops."""

@@ -104,7 +104,7 @@ def read_node(request: Request) -> HandlerResult:
     def query(state: State) -> Found | Scan:
         name = _authorize_node(request)
         if (node := rows.get_node(state, name)) is None or not node.is_client:
-            return Found(protocol.NodeSummary(), 0)
+            return Found(protocol.NodeSummary(catalog.client_agent_version(state, name)), 0)
         version, index = state.index_of(rows.client_agent_key(name)), _index_of(state, name)
         is_alive, check_prefix = rows.is_alive(state.table, name), rows.make_key(rows.CHECK_PREFIX, name)
 
