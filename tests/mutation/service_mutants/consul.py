@@ -122,6 +122,11 @@ MUTANTS: Final = (
         Change(_CHECK_RUNNER, " or not await self._timers.renew(key):", ":"),
     ),
     _mutant(
+        "alias_misses_changes",
+        "Alias checks: an alias reads its target once, and is not woken when the target changes",
+        Change(_CHECK_RUNNER, "self._aliases.on_rows_changed(keys)", "pass"),
+    ),
+    _mutant(
         "agent_never_recovers",
         "Agent health: a node that was marked as failed does not register again",
         Change(
@@ -178,8 +183,8 @@ MUTANTS: Final = (
         "Agent health: a server confirms a heartbeat without restarting the client agent's timer",
         Change(
             "quorate.services.consul.api.discovery.client_agents",
-            "if index and not await liveness.renew(name):",
-            "if False:",
+            "    deferred, renewal, index =",
+            "    return _heartbeat_response(request, _index_of(backend.store, name))\n    deferred, renewal, index =",
         ),
     ),
     _mutant(

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
-from quorate.services.consul.dns.settings import MAX_RECORD_LIMIT, MAX_TTL_S, DnsSettings, parse_recursor
+from quorate.services.consul.dns_settings import MAX_RECORD_LIMIT, MAX_TTL_S, DnsSettings, parse_recursor
 from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting
 

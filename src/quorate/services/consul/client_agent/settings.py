@@ -16,7 +16,7 @@ from quorate.common.security.outbound_policy import OutboundPolicy, parse_destin
 from quorate.services.consul.api.discovery.definitions import AgentServiceBody, CheckRegistrationBody, find_meta_error
 from quorate.services.consul.api.process import LOG_LEVELS
 from quorate.services.consul.config import NODE_NAME
-from quorate.services.consul.dns.settings import DnsSettings, parse_recursor
+from quorate.services.consul.dns_settings import DnsSettings, parse_recursor
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.uuids import UUID
 

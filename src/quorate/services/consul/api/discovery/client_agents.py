@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.common.runtime.scheduler import Priority
 from quorate.common.runtime.steps import Steps
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response
 from quorate.services.consul.acl.access_control import AccessControl
@@ -220,9 +219,9 @@ async def answer_dns(request: Request) -> Response:
         raise ConsulError(400, f"Request decode failed: {error}") from None
     if len(question.query) > MAX_QUERY_BYTES:
         raise ConsulError(400, "The DNS query is too large")
-    backend = request.backend
-    steps = backend.component(DnsService).answer(question.query, question.is_tcp, question.settings, request.authorizer)
-    response = await backend.config.scheduler.run(steps, Priority.FOREGROUND, request.client)
+    dns = request.backend.component(DnsService)
+    steps = dns.answer(question.query, question.is_tcp, question.settings, request.authorizer)
+    response = await dns.run_for_agent(request.http.client_host, steps)
     return Response(HTTPStatus.OK, "application/dns-message", response or b"")
 
 
