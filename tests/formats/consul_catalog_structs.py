@@ -6,7 +6,7 @@ import msgspec
 
 from quorate.services.consul.agent.protocol import RowSummary
 from quorate.services.consul.client_agent.state_file import TtlStatus
-from quorate.services.consul.store import catalog, catalog_rows
+from quorate.services.consul.store import catalog, catalog_rows, txn
 
 _NODE = catalog_rows.Node(
     name="s1",
@@ -90,6 +90,9 @@ CATALOG_SAMPLES: tuple[msgspec.Struct, ...] = (
     _ALIAS_ACCESS,
     _DEFINITION,
     _CHECK,
+    txn.NodeOperation(verb="s1", row=_NODE),
+    txn.ServiceOperation(verb="s1", row=_SERVICE),
+    txn.CheckOperation(verb="s1", row=_CHECK),
     catalog.Register(node=_NODE, service=_SERVICE, checks=(_CHECK,), skip_node_update=True),
     catalog.Deregister(node="s1", service_id="s2", check_id="s3"),
     catalog.RegisterAgent(node=_NODE, service=_SERVICE, is_alive=True),

@@ -16,8 +16,10 @@ if TYPE_CHECKING:
 
 MEAN_INTERVAL_S: Final = 5.0
 SHORT_S: Final = (0.1, 4.0)
-LONG_S: Final = (13.0, 18.0)
+OUTAGE_S: Final = (13.0, 18.0)
 """Longer than the silence after which the servers fail an agent."""
+LONG_S: Final = (18.0, 30.0)
+"""Often long enough to fail an agent, although each election restarts its timer."""
 
 
 def _crash(world: World, host: AgentHost, random: Random) -> Undo:
@@ -106,6 +108,7 @@ class _Kind(NamedTuple):
     inject: Callable[[World, AgentHost, Random], Undo | None]
     weight: float
     long_probability: float = 0.0
+    long_s: tuple[float, float] = LONG_S
 
 
 KINDS: Final = (
@@ -116,11 +119,11 @@ KINDS: Final = (
     _Kind("agents paused", _pause, 2, 0.4),
     _Kind("agents partitioned", _partition, 3, 0.6),
     _Kind("agent connections reset", _reset_connections, 3),
-    _Kind("agent disks broken", _break_disk, 2, 0.2),
+    _Kind("agent disks broken", _break_disk, 2, 0.1),
     _Kind("agent clocks skewed", _skew_clock, 2, 0.5),
-    _Kind("agents reloaded", _reload, 2),
-    _Kind("namesakes started", _start_namesake, 2.4),
-    _Kind("long server outages", _stop_servers, 0.3, 1.0),
+    _Kind("agents reloaded", _reload, 3.2),
+    _Kind("namesakes started", _start_namesake, 1.2),
+    _Kind("long server outages", _stop_servers, 0.3, 1.0, OUTAGE_S),
 )
 
 
@@ -133,7 +136,7 @@ class AgentFaults(Fault):
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         count, injections = round((context.end_s - context.begin_s) / MEAN_INTERVAL_S), []
         for kind in random.choices(KINDS, [kind.weight for kind in KINDS], k=count):
-            duration_s = LONG_S if random.random() < kind.long_probability else SHORT_S
+            duration_s = kind.long_s if random.random() < kind.long_probability else SHORT_S
             injections.append(context.random_injection(random, self.name, duration_s, "", float(KINDS.index(kind))))
         return injections
 

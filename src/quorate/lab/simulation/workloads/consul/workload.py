@@ -20,6 +20,7 @@ from quorate.lab.simulation.workloads.consul.agents import (
     use_keys_through_agent,
 )
 from quorate.lab.simulation.workloads.consul.aliases import find_stale_alias, use_alias
+from quorate.lab.simulation.workloads.consul.catalog_transactions import use_catalog_transaction
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory
 from quorate.lab.simulation.workloads.consul.client import WorkloadClient, describe_http
 from quorate.lab.simulation.workloads.consul.heartbeats import send_heartbeats
@@ -48,6 +49,7 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         register_with_agent: 0.1,
         change_agent_node: 0.05,
         create_agent_session: 0.05,
+        use_catalog_transaction: 1.0,
         use_session: 0.05,
         use_lock: 0.1,
         fail_bound_check: 0.2,
@@ -167,7 +169,7 @@ CONSUL: Final = SimulatedService(
         *("agents crashed", "agents stopped", "agents paused", "agents partitioned", "agents reloaded"),
         *("agent connections reset", "agent disks broken", "agent clocks skewed", "namesakes started"),
         *("agents failed", "agents recovered", "agent nodes removed", "sessions ended with agents"),
-        *("default reads", "consistent reads", "stale reads"),
+        *("default reads", "consistent reads", "stale reads", "catalog txns succeeded", "catalog txns failed"),
         *("sessions renewed", "sessions expired", "sessions destroyed", "sessions ended by checks"),
         *("locks acquired", "locks released", "held locks refused", "free locks refused"),
         *("fenced writes accepted", "fenced writes rejected", "heartbeats verified", "aliases verified"),
