@@ -32,8 +32,9 @@ def _lose_power_during_io(world: World, host: AgentHost, random: Random) -> Undo
     return host.hold_down()
 
 
-def _lose_forever(world: World, host: AgentHost, random: Random) -> None:
-    _crash(world, host, random)
+def _crash_until_failed(world: World, host: AgentHost, random: Random) -> None:
+    """Keep the agent down until the servers notice, even if that takes until after the other faults have ended."""
+    host.on_failed.append(_crash(world, host, random))
 
 
 def _stop(world: World, host: AgentHost, random: Random) -> Undo:
@@ -114,7 +115,7 @@ class _Kind(NamedTuple):
 KINDS: Final = (
     _Kind("agents crashed", _crash, 4, 0.25),
     _Kind("agents crashed", _lose_power_during_io, 2),
-    _Kind("agents lost", _lose_forever, 1),
+    _Kind("agents crashed", _crash_until_failed, 1),
     _Kind("agents stopped", _stop, 2),
     _Kind("agents paused", _pause, 2, 0.4),
     _Kind("agents partitioned", _partition, 3, 0.6),

@@ -42,6 +42,8 @@ class AgentHost:
         self.agent: ClientAgent | None = None
         """The running agent. It is None from the moment at which the agent is asked to stop."""
         self.start_count = 0
+        self.on_failed: list[Undo] = []
+        """The workload calls each of these once, when the catalog does not list this agent as healthy."""
         self._simulation = simulation
         self._servers = servers
         self._fault_state = fault_state

@@ -6,7 +6,7 @@ The checker reads the agents' stores and the newest of the servers' stores direc
 - "agent write order": An instance in the catalog never returns from an acknowledged state to an earlier one.
 - "false agent failure" and "agent name": An agent that can reach the leader stays healthy, and keeps its node.
 - "agent session": A failed or removed agent has no sessions.
-- After the faults, each node equals the state of a running agent with its name, or is not healthy if there is none.
+- After the faults, a dead agent fails. Once it has restarted, each node equals the state of an agent with its name.
 """
 
 from __future__ import annotations
@@ -84,11 +84,11 @@ class AgentChecker:
         if (store := self._newest_store()) is None:
             return "no server has the latest catalog"
         for name in NODE_NAMES:
-            running = [host for host in self.hosts if host.node_name == name and host.machine is not None]
-            expected = [_content_of(host.agent.store, name) for host in running if host.agent is not None]
-            if not running and rows.is_alive(store.table, name):
+            hosts = [host for host in self.hosts if host.node_name == name]
+            expected = [_content_of(host.agent.store, name) for host in hosts if host.agent is not None]
+            if any(host.on_failed for host in hosts):
                 return f"{name} is healthy although its agent is dead"
-            if running and (found := _content_of(store, name)) not in expected:
+            if (found := _content_of(store, name)) not in expected:
                 return f"the catalog has {found}, but the agents named {name} have {expected}"
         for host in self.hosts:
             defined = [each.row.id for each in host.load_config().registrations]
@@ -99,6 +99,10 @@ class AgentChecker:
     def _poll(self) -> None:
         self._simulation.after(POLL_INTERVAL_S, self._poll)
         self._note_disturbances()
+        for host in self.hosts:
+            node, is_alive = self._nodes.get(host.node_name, (None, False))
+            while host.on_failed and not (node and node.address == host.host and is_alive):
+                host.on_failed.pop()()
         for instance in self.instances:
             self._check_durability(instance)
         if (store := self._newest_store()) is None or store.index == self._index:
