@@ -24,7 +24,11 @@ samples.
 NEVER_SERIALIZED = frozenset({OpenedEnvelope})
 
 
-EXTERNAL_API_PACKAGES = ("quorate.services.consul.api.", "quorate.services.consul.browse")
+EXTERNAL_API_PACKAGES = (
+    "quorate.services.consul.api.",
+    "quorate.services.consul.browse",
+    "quorate.services.consul.agent.aliases",
+)
 """Consul's HTTP API dictates the field names of these structs."""
 
 
