@@ -38,6 +38,7 @@ from quorate.services.consul.store.txn import (
     Outcome,
     ServiceOperation,
     Transaction,
+    find_nodes_by_id,
     find_row,
     run_reads,
 )
@@ -273,7 +274,9 @@ async def _authorize_catalog_write(
     if (old := find_row(store, row)) is not None:
         require(*owner_of(old), "write")
     if isinstance(row, Node):
-        # An earlier operation may free the ID, and the name then decides.
+        # An earlier operation may delete `old`. Another node with the ID, or else the name, then decides.
+        for node in find_nodes_by_id(store, row):
+            require(*owner_of(node), "write")
         if row.name or old is None:
             require(*owner_of(get_node(store, row.name) or row), "write")
     elif old is None or operation.verb in _SET_VERBS:

@@ -181,7 +181,8 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
         return failure
     node = rows.get_node(table, name)
     if node is None or not command.skip_node_update:
-        former = next(iter(rows.nodes_with_id(table, command.node.id)), None)
+        node_id = command.node.id
+        former = node if rows.has_id(node, node_id) else next(iter(rows.nodes_with_id(state, node_id)), None)
         if failure := _check_node_id(table, command.node, node, former):
             return failure
         if node is None or not node.is_agent:
@@ -213,7 +214,7 @@ def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
 
 def _check_node_id(table: Table, new: Node, namesake: Node | None, former: Node | None) -> Failure | None:
     """Refuse to rename an agent, or to take the name of a healthy node. `former` is the node that has the new ID."""
-    if not new.id or (namesake is not None and rows.fold_case(namesake.id) == rows.fold_case(new.id)):
+    if not new.id or rows.has_id(namesake, new.id):
         return None
     if former is not None and former.is_agent:
         return _owned_by_agent(f'node ID "{new.id}"', former.name)

@@ -307,9 +307,14 @@ def is_alive(table: Table, node: str) -> bool:
     return health is not None and health.status == PASSING
 
 
-def nodes_with_id(table: Table, node_id: str) -> list[Node]:
-    """Return the nodes with this ID. Only renamed or cloned agents share one."""
-    return [decode_node(data) for data in _follow(table, make_key(NODES_BY_ID, node_id))]
+def nodes_with_id(source: RowSource, node_id: str) -> list[Node]:
+    """Return the nodes with this ID, oldest first. A client agent chooses its ID, and may copy any other node's."""
+    nodes = [decode_node(data_of(source, key)) for _, _, key in source.scan(make_key(NODES_BY_ID, node_id))]
+    return sorted(nodes, key=lambda node: node.create_index)
+
+
+def has_id(node: Node | None, node_id: str) -> bool:
+    return node is not None and fold_case(node.id) == fold_case(node_id)
 
 
 def scan_checks(source: RowSource, node: str, service_id: str) -> Iterator[Check]:

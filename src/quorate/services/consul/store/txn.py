@@ -265,9 +265,13 @@ def find_row(source: RowSource, row: CatalogRow) -> CatalogRow | None:
         return catalog_rows.get_service(source, row.node, row.id)
     if isinstance(row, Check):
         return catalog_rows.get_check(source, row.node, row.id)
-    for _, _, key in source.scan(catalog_rows.make_key(catalog_rows.NODES_BY_ID, row.id)):
-        return catalog_rows.decode_node(catalog_rows.data_of(source, key))
-    return catalog_rows.get_node(source, row.name)
+    named = catalog_rows.get_node(source, row.name)
+    return named if catalog_rows.has_id(named, row.id) else next(iter(find_nodes_by_id(source, row)), named)
+
+
+def find_nodes_by_id(source: RowSource, row: Node) -> list[Node]:
+    """Return the nodes that an operation's ID can select. An agent's ID is not unique, so it never overrides a name."""
+    return [node for node in catalog_rows.nodes_with_id(source, row.id) if not (node.is_agent and row.name)]
 
 
 def _describe(row: CatalogRow) -> str:

@@ -120,8 +120,9 @@ async def register(request: Request) -> Response:
     is_same = old is not None and msgspec.structs.replace(old, create_index=0, modify_index=0) == command.node
     if old is None or not (is_same or body.skip_node_update):
         request.authorizer.require("node", body.node if old is None else old.name, "write")
-    for former in rows.nodes_with_id(request.backend.store.table, body.id):
-        if former != old:  # A rename deletes this node.
+    for former in rows.nodes_with_id(request.backend.store, body.id):
+        # A rename deletes this node. An agent is never renamed, so its copy of an ID must not block the owner.
+        if former != old and not (former.is_agent and rows.has_id(old, body.id)):
             request.authorizer.require("node", former.name, "write")
     await authorize_registration(request, command.service, command.checks)
     await request.submit(command)
