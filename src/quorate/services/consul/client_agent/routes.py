@@ -30,7 +30,8 @@ SNAPSHOT_TIMEOUT_S: Final = 600.0
 _FORWARDED_AGENT_PATHS: Final = ("/v1/agent/members", "/v1/agent/force-leave/")
 _MAINTENANCE_PATHS: Final = ("/v1/agent/maintenance", "/v1/agent/service/maintenance/")
 _FORWARDED_HEADERS: Final = ("accept", "authorization", "cache-control", "content-type", "user-agent")
-_TOKEN: Final = re.compile(r"[ -~]{0,1024}")
+_TOKEN: Final = re.compile(r"(?! )[ -~]{0,1024}(?<! )")
+"""A header loses the spaces around its value, so they would give one token any number of cache entries."""
 
 
 class _LocalRequest(Request):
@@ -80,7 +81,7 @@ class AgentRouter:
             if AGENT_HEADER in http.headers or http.path.startswith(PATH_PREFIX):
                 raise ConsulError(HTTPStatus.LOOP_DETECTED, "this is a client agent; --join must name servers")
             if not _TOKEN.fullmatch(request.token):
-                raise ConsulError(400, "the token is too long, or has characters other than ASCII")
+                raise ConsulError(400, "the token is too long, is not ASCII, or has spaces around it")
             if http.path.startswith("/v1/agent/") and not http.path.startswith(_FORWARDED_AGENT_PATHS):
                 return await self._serve_locally(request)
             return await self._forward(request)

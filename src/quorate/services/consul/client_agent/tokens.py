@@ -53,7 +53,8 @@ class AgentTokens(TokenResolver):
         self._settings = settings
         self.overrides = dict(saved.tokens) if settings.enable_token_persistence else {}
         """The tokens that were set through /v1/agent/token, by kind."""
-        self.mode = saved.acl_mode or (Mode.DENY if settings.enabled else Mode.DISABLED)
+        # The agent's token would later write to the catalog whatever callers change before a server has responded.
+        self.mode = saved.acl_mode or (Mode.DENY if settings.enabled or self._configured("agent") else Mode.DISABLED)
         self._is_mode_confirmed = False
         self._servers = servers
         self._cache: dict[str, _CachedToken] = {}

@@ -423,7 +423,7 @@ def remove_client_agent(state: State, command: RemoveClientAgent) -> Steps[int |
 
 def client_agent_version(state: State, node: str) -> int:
     """Return an agent's version. That of an unknown agent rises too, so a delayed registration cannot undo a leave."""
-    return state.index_of(rows.client_agent_key(node)) or state.index_of(rows.AGENT_REMOVAL_INDEX_KEY)
+    return state.index_of(rows.client_agent_key(node)) or state.index_of(rows.agent_removal_key(node))
 
 
 def _has_version(state: State, node: str, version: int) -> bool:
@@ -479,7 +479,7 @@ def _delete_node(state: State, name: str) -> Steps[bool]:
     _unlink(state, rows.node_links(node))
     _touch(state, rows.NODES_INDEX_KEY)
     if node.is_client:
-        _touch(state, rows.AGENT_REMOVAL_INDEX_KEY)
+        _touch(state, rows.agent_removal_key(name))
     _delete_index_rows(state, rows.node_index_key(name), rows.node_checks_index_key(name))
     return True
 

@@ -12,6 +12,7 @@ index of the latest such deletion, which is never lower than the index of the de
 from __future__ import annotations
 
 import unicodedata
+import zlib
 from collections.abc import Iterator, Set
 from functools import cache
 from typing import Final
@@ -190,8 +191,7 @@ NODE_CHECKS_INDEX_PREFIX: Final = b"ciC"
 NODES_INDEX_KEY: Final = b"cin"
 SERVICES_INDEX_KEY: Final = b"cis"
 CHECKS_INDEX_KEY: Final = b"cic"
-AGENT_REMOVAL_INDEX_KEY: Final = b"cia"
-"""Holds the index at which a client agent's node was last deleted."""
+AGENT_REMOVAL_ROWS: Final = 4_096
 DELETION_INDEX_KEY: Final = b"cid"
 """Holds the index at which an index row was last deleted."""
 
@@ -239,6 +239,14 @@ def node_links(node: Node) -> list[bytes]:
 def client_agent_key(node: str) -> bytes:
     """Return the key of a client agent's link. Its index is the agent's *version*, which each of its writes raises."""
     return make_key(CLIENT_AGENTS, node)
+
+
+def agent_removal_key(node: str) -> bytes:
+    """Return the index row for the last deletion of a client agent's node.
+
+    Names share these rows, which are never deleted. With only one, a host that keeps leaving would let no other join.
+    """
+    return b"cia%d" % (zlib.crc32(node_key(node)) % AGENT_REMOVAL_ROWS)
 
 
 def service_links(service: Service) -> list[bytes]:
