@@ -181,7 +181,8 @@ def register(state: State, command: Register, *, is_from_agent: bool = False) ->
         return failure
     node = rows.get_node(table, name)
     if node is None or not command.skip_node_update:
-        former = next(iter(rows.nodes_with_id(table, command.node.id)), None)
+        node_id = command.node.id
+        former = node if rows.has_id(node, node_id) else next(iter(rows.nodes_with_id(state, node_id)), None)
         if failure := _check_node_id(table, command.node, node, former):
             return failure
         if node is None or not node.is_agent:
@@ -216,7 +217,7 @@ def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
 
 def _check_node_id(table: Table, new: Node, namesake: Node | None, former: Node | None) -> Failure | None:
     """Refuse to rename an agent, or to take the name of a healthy node. `former` is the node that has the new ID."""
-    if not new.id or (namesake is not None and rows.fold_case(namesake.id) == rows.fold_case(new.id)):
+    if not new.id or rows.has_id(namesake, new.id):
         return None
     if former is not None and former.is_agent:
         return _owned_by_agent(f'node ID "{new.id}"', former.name)
@@ -425,7 +426,7 @@ def remove_client_agent(state: State, command: RemoveClientAgent) -> Steps[int |
 
 def client_agent_version(state: State, node: str) -> int:
     """Return an agent's version. That of an unknown agent rises too, so a delayed registration cannot undo a leave."""
-    return state.index_of(rows.client_agent_key(node)) or state.index_of(rows.AGENT_REMOVAL_INDEX_KEY)
+    return state.index_of(rows.client_agent_key(node)) or state.index_of(rows.agent_removal_key(node))
 
 
 def _has_version(state: State, node: str, version: int) -> bool:
@@ -481,7 +482,7 @@ def _delete_node(state: State, name: str) -> Steps[bool]:
     _unlink(state, rows.node_links(node))
     _touch(state, rows.NODES_INDEX_KEY)
     if node.is_client:
-        _touch(state, rows.AGENT_REMOVAL_INDEX_KEY)
+        _touch(state, rows.agent_removal_key(name))
     _delete_index_rows(state, rows.node_index_key(name), rows.node_checks_index_key(name))
     return True
 

@@ -12,6 +12,7 @@ index of the latest such deletion, which is never lower than the index of the de
 from __future__ import annotations
 
 import unicodedata
+import zlib
 from collections.abc import Iterator, Set
 from functools import cache
 from typing import Final
@@ -190,8 +191,7 @@ NODE_CHECKS_INDEX_PREFIX: Final = b"ciC"
 NODES_INDEX_KEY: Final = b"cin"
 SERVICES_INDEX_KEY: Final = b"cis"
 CHECKS_INDEX_KEY: Final = b"cic"
-AGENT_REMOVAL_INDEX_KEY: Final = b"cia"
-"""Holds the index at which a client agent's node was last deleted."""
+AGENT_REMOVAL_ROWS: Final = 4_096
 DELETION_INDEX_KEY: Final = b"cid"
 """Holds the index at which an index row was last deleted."""
 
@@ -239,6 +239,14 @@ def node_links(node: Node) -> list[bytes]:
 def client_agent_key(node: str) -> bytes:
     """Return the key of a client agent's link. Its index is the agent's *version*, which each of its writes raises."""
     return make_key(CLIENT_AGENTS, node)
+
+
+def agent_removal_key(node: str) -> bytes:
+    """Return the index row for the last deletion of a client agent's node.
+
+    Names share these rows, which are never deleted. With only one, a host that keeps leaving would let no other join.
+    """
+    return b"cia%d" % (zlib.crc32(node_key(node)) % AGENT_REMOVAL_ROWS)
 
 
 def service_links(service: Service) -> list[bytes]:
@@ -307,9 +315,14 @@ def is_alive(table: Table, node: str) -> bool:
     return health is not None and health.status == PASSING
 
 
-def nodes_with_id(table: Table, node_id: str) -> list[Node]:
-    """Return the nodes with this ID. Only renamed or cloned agents share one."""
-    return [decode_node(data) for data in _follow(table, make_key(NODES_BY_ID, node_id))]
+def nodes_with_id(source: RowSource, node_id: str) -> list[Node]:
+    """Return the nodes with this ID, oldest first. A client agent chooses its ID, and may copy any other node's."""
+    nodes = [decode_node(data_of(source, key)) for _, _, key in source.scan(make_key(NODES_BY_ID, node_id))]
+    return sorted(nodes, key=lambda node: node.create_index)
+
+
+def has_id(node: Node | None, node_id: str) -> bool:
+    return node is not None and fold_case(node.id) == fold_case(node_id)
 
 
 def scan_checks(source: RowSource, node: str, service_id: str) -> Iterator[Check]:
