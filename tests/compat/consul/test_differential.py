@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.consul.differential import Comparison
+from tests.support.consul.differential import Comparison, Side
 from tests.support.consul.random_requests import (
     MALFORMED,
     MANAGEMENT_SECRET,
@@ -43,7 +43,7 @@ def comparison(tmp_path: Path, default_policy: str | None) -> Iterator[Compariso
         reference_server(tmp_path / "consul", acl=acl) as reference,
         quorate_server(tmp_path / "quorate", acl=acl) as quorate,
     ):
-        yield Comparison(reference, quorate)
+        yield Comparison(Side(reference, is_reference=True), Side(quorate, is_reference=False))
 
 
 def requests_of(make: RequestGenerator, area: str) -> tuple[Makers, Makers, Sequence[str]]:
@@ -61,11 +61,6 @@ def requests_of(make: RequestGenerator, area: str) -> tuple[Makers, Makers, Sequ
     }[area]
 
 
-def check(comparison: Comparison) -> None:
-    if comparison.mismatches:
-        pytest.fail("\n".join(map(str, [*comparison.writes[-8:], "", *comparison.mismatches])), pytrace=False)
-
-
 @pytest.mark.parametrize(
     ("area", "seed", "steps"),
     [
@@ -80,7 +75,7 @@ def test_random_requests_get_the_same_responses(comparison: Comparison, area: st
     for _ in range(steps):
         comparison.write(make.random.choice(writes)(), make.random.choice(reads)(), state)
         comparison.send(make.random.choice(reads)())
-        check(comparison)
+        comparison.check()
         make.sessions = len(comparison.sides[0].sessions)
 
 
@@ -94,7 +89,7 @@ def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
         comparison.write(make.random.choice([write, make.restricted(write)]), make.acl_read(), ACL_STATE)
         for read in (make.acl_read(), make.kv_read()):
             comparison.send(make.restricted(read))
-        check(comparison)
+        comparison.check()
 
 
 @pytest.mark.parametrize("default_policy", ["deny", "allow"])
@@ -118,11 +113,11 @@ def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: 
         write, blocked, read = (make.restricted(make.random.choice(kind)()) for kind in (writes, reads, reads))
         comparison.write(write, blocked, state)
         comparison.send(read)
-        check(comparison)
+        comparison.check()
         make.sessions = len(comparison.sides[0].sessions)
 
 
 def test_malformed_requests_get_the_same_errors(comparison: Comparison) -> None:
     for request in MALFORMED:
         comparison.send(request)
-    check(comparison)
+    comparison.check()

@@ -25,12 +25,10 @@ MODULES = (*(f"api/test_{name}" for name in API_MODULES), "api/test_acl_template
 OUT_OF_SCOPE = {
     "TestConsulAcl.test_acl_auth_method_crud": "auth methods",
     "TestConsulAcl.test_acl_binding_rule_crud": "auth methods",
-    "TestAgent.test_agent_token_set": "the tokens of a server, which writes to the log directly, and federation",
     "TestAgent.test_agent_service_register_kind_proxy_locality": "service mesh",
     "TestCatalog.test_catalog_gateway_services": "service mesh",
     "TestHealth.test_health_ingress": "service mesh",
     "TestHealth.test_health_service_peer": "peering",
-    "TestAgent.test_agent_leave": "leaving, which needs gossip: a node that Quorate has removed cannot rejoin",
     "TestAgent.test_agent_service_connect": "service mesh",
     "TestCatalog.test_catalog_service_merge_central_config": "service mesh",
     "TestCatalog.test_catalog_service_peer_unknown": "peering",

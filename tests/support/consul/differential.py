@@ -23,6 +23,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import pytest
+
 from tests.support.consul.random_requests import UNKNOWN_ID, Request, catalog_operation, get
 from tests.support.consul.servers import Agent, Response, receive
 
@@ -34,6 +36,7 @@ _ADDED_FIELDS = {
     "CheckID": ("Interval", "Timeout", "ExposedPort"),
     "EnableTagOverride": ("Datacenter", "PeerName"),
     "ServicePort": ("ServiceSocketPath",),
+    "TLSSkipVerify": ("TLSServerName", "TCPUseTLS", "UDP", "GRPC", "GRPCUseTLS", "OSService"),
     "MeshGateway": ("Mode",),
     "KnownLeader": ("NotModified", "Backend", "ResultsFilteredByACLs"),
 }
@@ -43,6 +46,7 @@ _CHANGED_ERRORS = (
     (r"PUT agent/check/", r"500 (Unknown check |CheckID .* associated TTL)", r"404 Unknown check ID "),
     (r"PUT agent/service/maintenance/", r"404 No service |500 Unknown service ", r"404 Unknown service ID "),
     (r"PUT agent/check/register", r"500 ServiceID .* does not exist", r"404 ServiceID .* does not exist"),
+    (r"PUT agent/check/register", r"403 Permission denied", r"404 ServiceID .* does not exist"),
     (r"PUT agent/", r"400 Invalid check: Interval must be > 0", r"400 Invalid check: Interval must be > 0"),
     (r"GET acl/policy/", r"403 ACL not found", r"404 Requested policy does not exist: ACL not found"),
     (r"GET acl/role/", r"404 $", r"404 Requested role does not exist: ACL not found"),
@@ -137,6 +141,7 @@ class Side:
         self.agent = agent
         self.is_reference = is_reference
         self.name: str = agent.get("agent/self")["Config"]["NodeName"]
+        self.server_name = self.name
         self.sessions: list[str] = []
         self._acl_ids: dict[str, str] = {}
         """The ID of the newest policy or role with each name."""
@@ -224,8 +229,8 @@ class Side:
         if not isinstance(value, dict):
             return value
         fields: dict[str, Any] = {name: "" if name in _OPAQUE_FIELDS else item for name, item in value.items()}
-        if fields.get("Node") == self.name and "Address" in fields:
-            # The agent's own node has a random ID and the metadata of its gossip protocol.
+        if fields.get("Node") == self.server_name and "Address" in fields:
+            # The server's own node has a random ID and the metadata of its gossip protocol.
             fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}
         if fields.get("Node") == self.name and "CheckID" in fields:
             fields.pop("ModifyIndex", None)  # Consul's anti-entropy rewrites an agent's checks at random times.
@@ -238,8 +243,8 @@ class Side:
 class Comparison:
     """Runs requests on both servers, and collects the differences that are not in `DIFFERENCES`."""
 
-    def __init__(self, reference: Agent, quorate: Agent) -> None:
-        self.sides = Side(reference, is_reference=True), Side(quorate, is_reference=False)
+    def __init__(self, reference: Side, quorate: Side) -> None:
+        self.sides = reference, quorate
         self.mismatches: list[str] = []
         self.writes: list[Request] = []
 
@@ -257,6 +262,11 @@ class Comparison:
             self.mismatches.append(f"{request} woke {blocked} only on Quorate")
         for path in state:
             self.send(get(path))
+
+    def check(self) -> None:
+        """Fail the test if any responses have differed."""
+        if self.mismatches:
+            pytest.fail("\n".join(map(str, [*self.writes[-8:], "", *self.mismatches])), pytrace=False)
 
     def _may_wake_early(self, write: Request, read: Request) -> bool:
         """Return whether Quorate's index for `read` is coarser than Consul's.

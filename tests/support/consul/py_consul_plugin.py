@@ -1,23 +1,28 @@
 """A pytest plugin that replaces the Docker fixtures of py-consul's test suite. No assertion is changed.
 
-Every test gets a new Quorate server.
+Every test gets a new Quorate server. Those in `CLIENT_AGENT_TESTS` reach it through a client agent.
 """
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import uuid
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
+from tests.support.consul.client_agents import client_agent
 from tests.support.consul.servers import Agent, quorate_server
 
 SHORT_SLEEP_S = 0.15
 SLEEP_FACTOR = 20
+CLIENT_AGENT_TESTS = ("test_agent_leave", "test_agent_token_set")
+"""Servers refuse the requests of these tests."""
 
 
 class Instance(NamedTuple):
@@ -27,6 +32,17 @@ class Instance(NamedTuple):
 
 def _describe(agent: Agent) -> Instance:
     return Instance(int(agent.address.rpartition(":")[2]), agent.get("agent/self")["Config"]["Version"])
+
+
+@contextlib.contextmanager
+def _agent_for(test: str, directory: Path, acl: dict[str, str] | None = None) -> Iterator[Agent]:
+    with quorate_server(directory, acl=acl) as server:
+        if False and test not in CLIENT_AGENT_TESTS:
+            yield server
+            return
+        with client_agent(directory / "host", [server.address]) as agent:
+            agent.wait_until_joined()
+            yield replace(agent.api, token=server.token)
 
 
 def _with_longer_sleeps(module: ModuleType) -> SimpleNamespace:
@@ -52,8 +68,8 @@ def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
 
 
 @pytest.fixture
-def consul_instance(tmp_path: Path) -> Iterator[Instance]:
-    with quorate_server(tmp_path) as agent:
+def consul_instance(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Instance]:
+    with _agent_for(request.node.name, tmp_path) as agent:
         yield _describe(agent)
 
 
@@ -63,7 +79,7 @@ def consul_port(consul_instance: Instance) -> Instance:
 
 
 @pytest.fixture
-def acl_consul_instance(tmp_path: Path) -> Iterator[tuple[Instance, str]]:
+def acl_consul_instance(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Instance, str]]:
     token = str(uuid.uuid4())
-    with quorate_server(tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
+    with _agent_for(request.node.name, tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
         yield _describe(agent), token
