@@ -6,9 +6,11 @@ from the catalog, so it runs only on servers. It does no I/O, and can therefore 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from time import perf_counter
 from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
 from dns.flags import RA
 from dns.rcode import Rcode
@@ -31,12 +33,14 @@ from quorate.services.consul.dns.messages import (
 )
 from quorate.services.consul.dns.recursion import Forwarder, decode_answers, starts_with_alias
 from quorate.services.consul.dns.server import DnsServer
-from quorate.services.consul.dns.settings import DnsSettings
 from quorate.services.consul.dns.zone import Lookup, find_domain, is_reverse_lookup
+from quorate.services.consul.dns_settings import DnsSettings
 from quorate.services.consul.errors import ConsulError
 
 T = TypeVar("T")
 
+MAX_AGENT_LOOKUPS: Final = 32
+MAX_LOOKUPS_PER_AGENT: Final = 4
 LARGE_RESPONSE_BYTES: Final = 8192
 MAX_LARGE_LOOKUPS: Final = 32
 """A lookup holds about 100 times the size of its response in memory. While this many are in progress for larger
@@ -52,6 +56,8 @@ class DnsService(Component):
         self.settings: Final = backend.settings.dns_settings()
         self._default_authorizer = default_authorizer
         self._large_lookups = 0
+        self._agent_slots = asyncio.Semaphore(MAX_AGENT_LOOKUPS)
+        self._slots_by_host: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def ask(self, query: bytes, is_tcp: bool) -> Awaitable[bytes | None]:
         """Answer a query from this server's listener, which has the permissions of `default_authorizer()`.
@@ -59,6 +65,11 @@ class DnsService(Component):
         All queries of a transport share one flow, so a flood cannot delay heartbeats or the HTTP API.
         """
         return self.backend.config.scheduler.run(self._answer_own(query, is_tcp), Priority.FOREGROUND, (self, is_tcp))
+
+    async def run_for_agent(self, host: str, answer: Steps[bytes | None]) -> bytes | None:
+        """Run the steps of `answer` for a client agent, within the limits that bound their memory."""
+        async with self._slots_by_host.setdefault(host, asyncio.Semaphore(MAX_LOOKUPS_PER_AGENT)), self._agent_slots:
+            return await self.backend.config.scheduler.run(answer, Priority.FOREGROUND, (self, host))
 
     def _answer_own(self, query: bytes, is_tcp: bool) -> Steps[bytes | None]:
         while self.backend.store.is_applying:
