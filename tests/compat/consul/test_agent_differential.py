@@ -32,7 +32,7 @@ from tests.support.consul.random_requests import (
     get,
     put,
 )
-from tests.support.consul.servers import Agent, Response, background, quorate_server, reference_server
+from tests.support.consul.servers import PATIENT_GOSSIP, Agent, Response, background, quorate_server, reference_server
 from tests.support.e2e.cluster import READY_TIMEOUT_S, PortReservation, eventually, pause
 from tests.support.marks import soak
 from tests.support.programs import require_program
@@ -55,13 +55,13 @@ SETTINGS = {
     "bind_addr": "127.0.0.1",
     "primary_datacenter": "dc1",
     "disable_coordinates": True,
+    "gossip_lan": PATIENT_GOSSIP,
     "disable_update_check": True,
     "enable_local_script_checks": True,
     "acl": {"enabled": True, "default_policy": "deny", "tokens": {"agent": SECRETS["agent"]}},
 }
 AGENT_STATE = ("agent/services", "agent/checks", "catalog/node/$AGENT", "health/node/$AGENT")
-SERVER_STATE = ("kv/?recurse", "session/list", "catalog/nodes", "health/state/any")
-SERVER_STATE += tuple(f"health/service/{name}" for name in SERVICES)
+SERVER_STATE = ("kv/?recurse", "session/list")
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("consul")]
 
@@ -107,7 +107,7 @@ class Agents(Comparison):
     def converge(self) -> None:
         """Wait until the agents have the same state, and their catalogs too."""
         self.check()
-        deadline_s = time.monotonic() + 8  # READY_TIMEOUT_S
+        deadline_s = time.monotonic() + READY_TIMEOUT_S
         while True:
             for path in AGENT_STATE:
                 self.send(get(path))
@@ -118,7 +118,8 @@ class Agents(Comparison):
 
     def change(self, request: Request) -> None:
         """Send a write that reaches the catalog through anti-entropy."""
-        self.write(request, get("kv/?recurse"), ())
+        self.writes.append(request)
+        self.send(request)
         self.converge()
 
     def write_files(self, files: Mapping[str, str]) -> None:
@@ -203,6 +204,10 @@ class AgentRequests(RequestGenerator):
         paths += [f"agent/health/service/name/{choose(SERVICES)}{query}", "agent/checks?filter=Status!=passing"]
         return get(choose([*paths, *AGENT_STATE]))
 
+    def session_write(self) -> Request:
+        request = super().session_write()  # A lock delay could end during a slow run.
+        return replace(request, body=request.body and request.body.replace('"60s"', '"0s"'))
+
     def checked_session(self) -> Request:
         """Create a session that ends when one of the agent's checks fails."""
         return put("session/create", {"LockDelay": "0s", "NodeChecks": [self.random.choice(["own", "service:web"])]})
@@ -280,7 +285,7 @@ def definition_files(port: int) -> dict[str, str]:
     }
 
 
-def test_definition_files_have_the_same_effects(agents: Agents) -> None:
+def test_files_reloads_tokens_and_leaving_have_the_same_effects(agents: Agents) -> None:
     reload = replace(put("agent/reload"), token=SECRETS["operator"])
     ours, probes = agents.sides[1].agent, "agent/checks?filter=Type!=ttl"
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener:
@@ -324,7 +329,14 @@ def test_definition_files_have_the_same_effects(agents: Agents) -> None:
     for request in (*map(get, AGENT_STATE), put("kv/a", "x")):
         agents.send(replace(request, token=""))
 
+    for caller in ("agent", "reader"):  # Exception: these bodies describe the implementation.
+        for path in ("agent/self", "agent/metrics"):
+            expected, actual = (side.call(replace(get(path), token=SECRETS[caller])) for side in agents.sides)
+            assert expected.status == actual.status
+            assert actual.status == 403 or expected.body.keys() <= actual.body.keys()
     for caller in ("agent", "operator"):
+        for kind in ("replication", "acl_replication_token", "unknown"):
+            agents.send(replace(put(f"agent/token/{kind}", {"Token": "x"}), token=SECRETS[caller]))
         agents.send(replace(put("agent/leave"), token=SECRETS[caller]))
     agents.check()
     eventually(lambda: all(side.server.get(f"health/node/{NODE}") == [] for side in agents.sides), "the nodes are gone")

@@ -37,7 +37,7 @@ def _describe(agent: Agent) -> Instance:
 @contextlib.contextmanager
 def _agent_for(test: str, directory: Path, acl: dict[str, str] | None = None) -> Iterator[Agent]:
     with quorate_server(directory, acl=acl) as server:
-        if False and test not in CLIENT_AGENT_TESTS:
+        if test not in CLIENT_AGENT_TESTS:
             yield server
             return
         with client_agent(directory / "host", [server.address]) as agent:

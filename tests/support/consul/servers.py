@@ -14,6 +14,9 @@ from typing import Any
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, PortReservation, eventually
 from tests.support.programs import require_program
 
+PATIENT_GOSSIP = {"probe_interval": "60s", "probe_timeout": "30s"}
+"""On a busy machine, Consul's default timeouts fail healthy agents and thereby end their sessions."""
+
 
 @dataclass(frozen=True)
 class Response:
@@ -104,6 +107,7 @@ def reference_server(directory: Path, *, acl: dict[str, Any] | None = None) -> I
         "ports": {**ports, "grpc": -1},
         "connect": {"enabled": False},
         "disable_coordinates": True,
+        "gossip_lan": PATIENT_GOSSIP,
         "check_update_interval": "0s",
         "log_level": "warn",
     }

@@ -111,10 +111,14 @@ def metrics(request: Request) -> Response:
         "consul.state.nodes": backend.store.count(catalog_rows.NODE_PREFIX),
         "consul.state.service_instances": backend.store.count(catalog_rows.SERVICE_PREFIX),
     }
+    return respond_with_gauges(request, gauges)
+
+
+def respond_with_gauges(request: Request, gauges: dict[str, int]) -> Response:
     if request.query.get("format") == "prometheus":
         lines = (f"# TYPE {name} gauge\n{name} {value}\n" for name, value in gauges.items())
         return text_response("".join(lines).replace(".", "_"))
-    timestamp = f"{datetime.fromtimestamp(backend.group.wall_ms() // 1000, UTC):%Y-%m-%d %H:%M:%S} +0000 UTC"
+    timestamp = f"{datetime.fromtimestamp(request.backend.group.wall_ms() // 1000, UTC):%Y-%m-%d %H:%M:%S} +0000 UTC"
     items = [{"Name": name, "Value": value, "Labels": {}} for name, value in gauges.items()]
     return request.respond({"Timestamp": timestamp, "Gauges": items, "Points": [], "Counters": [], "Samples": []})
 

@@ -225,6 +225,7 @@ class ClientAgent:
             Route("GET", "/v1/agent/self", self._describe_self),
             Route("GET", "/v1/agent/version", members.describe_version),
             Route("GET", "/v1/agent/monitor", process.monitor),
+            Route("GET", "/v1/agent/metrics", self._report_metrics),
             Route("PUT", "/v1/agent/reload", self._handle_reload),
             Route("PUT", "/v1/agent/leave", self._handle_leave),
             Route("PUT", "/v1/agent/token/", self._set_token),
@@ -243,6 +244,15 @@ class ClientAgent:
         }
         return request.respond(result)
 
+    def _report_metrics(self, request: Request) -> Response:
+        request.authorizer.require("agent", self._backend.node_name, "read")
+        gauges = {
+            "quorate.agent.services": len(self._state.services()),
+            "quorate.agent.checks": len(self._state.checks()),
+            "quorate.agent.sync_failed": int(bool(self._anti_entropy.problem)),
+        }
+        return process.respond_with_gauges(request, gauges)
+
     async def _handle_reload(self, request: Request) -> Response:
         request.authorizer.require("agent", self._backend.node_name, "write")
         if error := self.reload():
@@ -260,6 +270,9 @@ class ClientAgent:
         if not self._tokens.mode:
             raise ConsulError(401, "ACL support disabled")
         request.authorizer.require("agent", self._backend.node_name, "write")
+        if request.tail in ("replication", "acl_replication_token"):
+            request.decode(_TokenBody)
+            return EMPTY  # Consul's client agents accept this token too, although only servers replicate.
         if (kind := _OLD_TOKEN_KINDS.get(request.tail, request.tail)) not in TokenSettings.__struct_fields__:
             raise ConsulError(404, f'Token "{request.tail}" is unknown')
         self._tokens.overrides[kind] = request.decode(_TokenBody).token
