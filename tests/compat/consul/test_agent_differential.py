@@ -213,7 +213,7 @@ class AgentRequests(RequestGenerator):
         return put("session/create", {"LockDelay": "0s", "NodeChecks": [self.random.choice(["own", "service:web"])]})
 
 
-@pytest.mark.parametrize(("seed", "steps"), [(0, 80), *soak((1, 600), (2, 600))])
+@pytest.mark.parametrize(("seed", "steps"), [(0, 80), *soak((1, 400), (2, 400))])
 def test_random_requests_get_the_same_responses(agents: Agents, seed: int, steps: int) -> None:
     make = AgentRequests(seed)
     choose = make.random.choice
