@@ -83,6 +83,8 @@ class ClientSide(Side):
             body = [item for item in body if not (isinstance(item, dict) and item.get("Node") == self.server_name)]
         if request.path.startswith("agent/health/service/name/") and isinstance(body, list):
             body.sort(key=lambda instance: instance["Service"]["ID"])  # Exception: Consul's order is random.
+        if request.path.startswith("health/checks/") and isinstance(body, list):
+            body.sort(key=lambda check: (check["Node"], check["CheckID"]))  # Exception: the order within a node.
         if request.path.startswith("catalog/node/") and request.token == SECRETS["db"] and body:
             body["Services"].pop("web-2", None)  # Exception: here Consul applies the rules to IDs instead of names.
         if request.path.startswith(("agent/", "catalog/", "health/")):
@@ -118,6 +120,8 @@ class Agents(Comparison):
 
     def change(self, request: Request) -> None:
         """Send a write that reaches the catalog through anti-entropy."""
+        if "?replace-existing-checks" in request.path:  # Exception: in Consul, this also ends the maintenance mode.
+            self.send(put(f"agent/service/maintenance/{json.loads(request.body or '')['ID']}?enable=false"))
         self.writes.append(request)
         self.send(request)
         self.converge()

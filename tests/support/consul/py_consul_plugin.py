@@ -21,8 +21,8 @@ from tests.support.consul.servers import Agent, quorate_server
 
 SHORT_SLEEP_S = 0.15
 SLEEP_FACTOR = 20
-CLIENT_AGENT_TESTS = ("test_agent_leave", "test_agent_token_set")
-"""Servers refuse the requests of these tests."""
+CLIENT_AGENT_TESTS = ("test_agent_leave", "test_agent_token_set", "test_service_multi_check")
+"""A server refuses to leave, to store tokens, and to probe its own listener."""
 
 
 class Instance(NamedTuple):
@@ -68,8 +68,16 @@ def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
 
 
 @pytest.fixture
-def consul_instance(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Instance]:
+def consul_instance(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Instance]:
     with _agent_for(request.node.name, tmp_path) as agent:
+        # In the suite's containers, checks reach the agent itself at the default port.
+        check = importlib.import_module("consul").Check
+        http_check, port = check.http, f":{_describe(agent).port}"
+        monkeypatch.setattr(
+            check, "http", lambda url, *args, **options: http_check(url.replace(":8500", port), *args, **options)
+        )
         yield _describe(agent)
 
 

@@ -40,6 +40,8 @@ ROUTES: Final[tuple[Route, ...]] = (
     *txn.ROUTES,
     *sessions.ROUTES,
 )
+INDEX_PAGE: Final = text_response("Consul Agent")
+"""The response for `/`. As in Consul, a load balancer or a check can probe that path without a token or a quorum."""
 _LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
 """These answer also without a quorum."""
 _ROUTINE_PATHS: Final = (protocol.HEARTBEAT_PATH, protocol.DNS_PATH)
@@ -141,6 +143,8 @@ class Router:
             return rejection
         prefix = self._match(http.path)
         if prefix is None:
+            if http.path == "/":
+                return INDEX_PAGE
             status = HTTPStatus.NOT_IMPLEMENTED if _OUT_OF_SCOPE.match(http.path) else HTTPStatus.NOT_FOUND
             return text_response(f"Quorate does not support the endpoint {http.path}", status)
         handlers = self._handlers[prefix]

@@ -16,7 +16,7 @@ from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.request import Request, Route
-from quorate.services.consul.api.routes import Router, check_origin, check_path
+from quorate.services.consul.api.routes import INDEX_PAGE, Router, check_origin, check_path
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.client_agent.anti_entropy import AntiEntropy
 from quorate.services.consul.client_agent.local_state import LocalState
@@ -76,6 +76,8 @@ class AgentRouter:
             check_origin(listen_host, http)
             if AGENT_HEADER in http.headers or http.path.startswith(PATH_PREFIX):
                 raise ConsulError(HTTPStatus.LOOP_DETECTED, "this is a client agent; --join must name servers")
+            if http.path == "/":
+                return INDEX_PAGE
             if not _TOKEN.fullmatch(request.token):
                 raise ConsulError(400, "Bad request: the token is too long, or has characters other than ASCII")
             if http.path.startswith("/v1/agent/") and not http.path.startswith(_FORWARDED_AGENT_PATHS):
