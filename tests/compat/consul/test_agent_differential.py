@@ -222,7 +222,7 @@ def test_random_requests_get_the_same_responses(agents: Agents, seed: int, steps
     make = AgentRequests(seed)
     choose = make.random.choice
     forwarded = [make.kv_write, make.transaction, make.session_write, make.checked_session, make.catalog_write]
-    for request in MALFORMED:
+    for request in (*MALFORMED, replace(get("catalog/datacenters"), token=UNKNOWN_ID)):
         agents.send(request)
     for _ in range(steps):
         agents.change(make.restricted(choose([make.agent_write, make.agent_write, make.host_write])()))

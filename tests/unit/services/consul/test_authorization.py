@@ -167,7 +167,8 @@ def test_every_route_is_listed_here(node: Fixture) -> None:
 
 def test_unknown_token_is_refused(node: Fixture) -> None:
     for call in ALL_CALLS:
-        assert "status/" in call or node.send(call, ID) == (403, "ACL not found"), call
+        is_public = call.startswith(("GET status/", "GET catalog/datacenters"))
+        assert is_public or node.send(call, ID) == (403, "ACL not found"), call
 
 
 def test_lists_are_filtered(node: Fixture) -> None:

@@ -42,6 +42,8 @@ ROUTES: Final[tuple[Route, ...]] = (
 )
 INDEX_PAGE: Final = text_response("Consul Agent")
 """The response for `/`. As in Consul, a load balancer or a check can probe that path without a token or a quorum."""
+_PUBLIC_PATHS: Final = ("/v1/status/", "/v1/catalog/datacenters")
+"""These ignore the token, even an invalid one."""
 _LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
 """These answer also without a quorum."""
 _ROUTINE_PATHS: Final = (protocol.HEARTBEAT_PATH, protocol.DNS_PATH)
@@ -199,7 +201,7 @@ class Router:
         http, backend = request.http, self._backend
         principal, operation = request.principal, request.operation
         try:
-            if self._access_control.mode and not http.path.startswith("/v1/status/"):
+            if self._access_control.mode and not http.path.startswith(_PUBLIC_PATHS):
                 if self._needs_read_index(request):
                     await backend.sync()  # Otherwise a node that lags would accept a revoked token.
                 await backend.readable()
@@ -210,7 +212,7 @@ class Router:
                     raise ConsulError(403, PERMISSION_DENIED)
             index = backend.store.index
             await backend.pace(http.client_host, _parsing_work(http))
-            if backend.store.index != index and not http.path.startswith("/v1/status/"):
+            if backend.store.index != index and not http.path.startswith(_PUBLIC_PATHS):
                 request.resolve_token()  # It may have been revoked during the wait.
             result = handler(request)
             response = await result if isinstance(result, Awaitable) else result
