@@ -32,6 +32,8 @@ from quorate.services.consul.store.catalog import RegisterAgent, RemoveAgent, Se
 
 LOG: Final = logging.getLogger("quorate.consul")
 
+CONSUL_VERSION: Final = "1.20.6"
+"""The version of Consul whose behavior this service follows. Clients choose their requests by it."""
 RENEW_INTERVAL_MS: Final = 500
 MIN_TIMEOUT_ELECTIONS: Final = 5
 """A node's timer lasts at least this many election timeouts, so that the node has time to find a new leader."""
@@ -217,7 +219,8 @@ def agent_node(name: str, host: str, id_: str, meta: dict[str, str] | None = Non
     """Return an agent's node, with the tagged addresses and the metadata that Consul adds."""
     family = "ipv6" if ":" in host else "ipv4"
     addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), host)
-    return rows.Node(name, host, id_, addresses, {"consul-network-segment": "", **(meta or {})}, is_agent=True)
+    meta = {"consul-network-segment": "", "consul-version": CONSUL_VERSION, **(meta or {})}
+    return rows.Node(name, host, id_, addresses, meta, is_agent=True)
 
 
 def agent_id(cluster_id: str, member: NodeId) -> str:

@@ -184,11 +184,11 @@ class Router:
         http = request.http
         check_origin(self._backend.config.host, http)
         if http.headers.get("x-consul-namespace") or http.headers.get("x-consul-partition"):
-            raise ConsulError(400, "Bad request: Invalid header: Quorate does not support namespaces and partitions")
+            raise ConsulError(400, "Invalid header: Quorate does not support namespaces and partitions")
         if request.query:
             self._check_scope(request.query)
         if request.query.get("filter") and route_path not in SCHEMAS:
-            raise ConsulError(400, f"Bad request: {route_path} does not support filter expressions")
+            raise ConsulError(400, f"{route_path} does not support filter expressions")
         if len(http.query) > SMALL_INPUT_BYTES:
             http.set_held_bytes(_PARAMETER_BYTES * http.query.count("&"))
 
@@ -251,7 +251,7 @@ class Router:
             raise ConsulError(500, "No path to datacenter")
         for name, feature in _UNSUPPORTED_SCOPES:
             if query.get(name):
-                message = f'Bad request: Invalid query parameter: "{name}" - Quorate does not support {feature}'
+                message = f'Invalid query parameter: "{name}" - Quorate does not support {feature}'
                 raise ConsulError(400, message)
 
     def _match(self, path: str) -> str | None:

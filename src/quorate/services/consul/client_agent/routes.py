@@ -81,7 +81,7 @@ class AgentRouter:
             if http.path == "/":
                 return INDEX_PAGE
             if not _TOKEN.fullmatch(request.token):
-                raise ConsulError(400, "Bad request: the token is too long, or has characters other than ASCII")
+                raise ConsulError(400, "the token is too long, or has characters other than ASCII")
             if http.path.startswith("/v1/agent/") and not http.path.startswith(_FORWARDED_AGENT_PATHS):
                 return await self._serve_locally(request)
             return await self._forward(request)
