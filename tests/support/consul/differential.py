@@ -38,6 +38,7 @@ _ADDED_FIELDS = {
     "ServicePort": ("ServiceSocketPath",),
     "TLSSkipVerify": ("TLSServerName", "TCPUseTLS", "UDP", "GRPC", "GRPCUseTLS", "OSService"),
     "MeshGateway": ("Mode",),
+    "consul-network-segment": ("consul-version",),
     "KnownLeader": ("NotModified", "Backend", "ResultsFilteredByACLs"),
 }
 """The fields that 1.7 lacks, by a field that identifies their object."""
