@@ -1,26 +1,28 @@
 """A pytest plugin that replaces the Docker fixtures of py-consul's test suite. No assertion is changed.
 
-Every test gets a new Quorate server.
+Every test gets a new Quorate server. Those in `CLIENT_AGENT_TESTS` reach it through a client agent.
 """
 
 from __future__ import annotations
 
+import contextlib
 import importlib
-import threading
 import uuid
 from collections.abc import Iterator
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
+from tests.support.consul.client_agents import client_agent
 from tests.support.consul.servers import Agent, quorate_server
 
 SHORT_SLEEP_S = 0.15
 SLEEP_FACTOR = 20
+CLIENT_AGENT_TESTS = ("test_agent_leave", "test_agent_token_set", "test_service_multi_check")
+"""A server refuses to leave, to store tokens, and to probe its own listener."""
 
 
 class Instance(NamedTuple):
@@ -30,6 +32,17 @@ class Instance(NamedTuple):
 
 def _describe(agent: Agent) -> Instance:
     return Instance(int(agent.address.rpartition(":")[2]), agent.get("agent/self")["Config"]["Version"])
+
+
+@contextlib.contextmanager
+def _agent_for(test: str, directory: Path, acl: dict[str, str] | None = None) -> Iterator[Agent]:
+    with quorate_server(directory, acl=acl) as server:
+        if test not in CLIENT_AGENT_TESTS:
+            yield server
+            return
+        with client_agent(directory / "host", [server.address]) as agent:
+            agent.wait_until_joined()
+            yield replace(agent.api, token=server.token)
 
 
 def _with_longer_sleeps(module: ModuleType) -> SimpleNamespace:
@@ -54,22 +67,17 @@ def stretch_short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.Mon
     monkeypatch.setattr(check, "ttl", lambda ttl: ttl_check("1s" if ttl == "100ms" else ttl))
 
 
-@pytest.fixture(scope="session", autouse=True)
-def redirect_http_checks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Provide a healthy target for HTTP checks. The tests probe port 8500, that of Consul inside its container."""
-    check = importlib.import_module("consul").Check
-    http_check, handler = check.http, partial(SimpleHTTPRequestHandler, directory=tmp_path_factory.mktemp("empty"))
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        port = f":{server.server_port}"
-        check.http = lambda url, *args, **options: http_check(url.replace(":8500", port), *args, **options)
-        yield
-        server.shutdown()
-
-
 @pytest.fixture
-def consul_instance(tmp_path: Path) -> Iterator[Instance]:
-    with quorate_server(tmp_path) as agent:
+def consul_instance(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Instance]:
+    with _agent_for(request.node.name, tmp_path) as agent:
+        # In the suite's containers, checks reach the agent itself at the default port.
+        check = importlib.import_module("consul").Check
+        http_check, port = check.http, f":{_describe(agent).port}"
+        monkeypatch.setattr(
+            check, "http", lambda url, *args, **options: http_check(url.replace(":8500", port), *args, **options)
+        )
         yield _describe(agent)
 
 
@@ -79,7 +87,7 @@ def consul_port(consul_instance: Instance) -> Instance:
 
 
 @pytest.fixture
-def acl_consul_instance(tmp_path: Path) -> Iterator[tuple[Instance, str]]:
+def acl_consul_instance(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Instance, str]]:
     token = str(uuid.uuid4())
-    with quorate_server(tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
+    with _agent_for(request.node.name, tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
         yield _describe(agent), token

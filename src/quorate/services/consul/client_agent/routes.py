@@ -16,7 +16,7 @@ from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
 from quorate.services.consul.api import snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.request import Request, Route
-from quorate.services.consul.api.routes import Router, check_origin, check_path
+from quorate.services.consul.api.routes import INDEX_PAGE, Router, check_origin, check_path
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.client_agent.anti_entropy import AntiEntropy
 from quorate.services.consul.client_agent.local_state import LocalState
@@ -80,6 +80,8 @@ class AgentRouter:
                 return text_response("ok\n")
             if AGENT_HEADER in http.headers or http.path.startswith(PATH_PREFIX):
                 raise ConsulError(HTTPStatus.LOOP_DETECTED, "this is a client agent; --join must name servers")
+            if http.path == "/":
+                return INDEX_PAGE
             if not _TOKEN.fullmatch(request.token):
                 raise ConsulError(400, "the token is too long, is not ASCII, or has spaces around it")
             if http.path.startswith("/v1/agent/") and not http.path.startswith(_FORWARDED_AGENT_PATHS):
