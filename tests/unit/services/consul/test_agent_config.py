@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -181,3 +182,10 @@ def test_agent_on_the_host_of_a_server_avoids_a_loopback_address(
 
     monkeypatch.setattr(socket, "socket", RoutedSocket)
     assert load(tmp_path, {"a.hcl": text}, join).find_address() == address
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="GetInterfaceIP is supported only on Linux")
+def test_address_can_come_from_an_interface(tmp_path: Path) -> None:
+    assert load(tmp_path, {"a.hcl": r'bind_addr = "{{ GetInterfaceIP \"lo\" }}"'}).find_address() == "127.0.0.1"
+    with pytest.raises(OSError, match="address of missing0"):
+        load(tmp_path, {"a.hcl": 'bind_addr = "{{ GetInterfaceIP `missing0` }}"'}).find_address()

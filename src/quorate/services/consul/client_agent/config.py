@@ -5,6 +5,7 @@ Loading checks everything and changes nothing, so a reload with an invalid file 
 
 from __future__ import annotations
 
+import fcntl
 import ipaddress
 import socket
 import ssl
@@ -27,6 +28,7 @@ from quorate.services.consul.client_agent.settings import (
     AUTOMATIC_ADDRESS,
     FIXED_SETTINGS,
     GOSSIP_SETTING,
+    INTERFACE_ADDRESS,
     AgentSettings,
     CheckSettings,
 )
@@ -39,6 +41,7 @@ _SUFFIXES: Final = (".hcl", ".json")
 _GOSSIP_PORT_SUFFIX: Final = ":8301"
 _DOCUMENTATION_HOST: Final = "192.0.2.1"
 """No network has this address (RFC 5737), so it selects the default route."""
+_SIOCGIFADDR: Final = 0x8915
 _RESTART_SETTINGS: Final = (
     *("node_name", "node_id", "datacenter", "data_dir", "advertise_addr", "bind_addr"),
     *("client_addr", "addresses", "ports", "log_json"),
@@ -71,6 +74,8 @@ class AgentConfig:
     def find_address(self) -> str:
         """Return the node's address: the configured one, or that from which this host reaches the servers."""
         for address in (self.settings.advertise_addr, self.settings.bind_addr):
+            if match := INTERFACE_ADDRESS.fullmatch(address):
+                return _interface_address(match[1])
             if not AUTOMATIC_ADDRESS.fullmatch(address):
                 return address.strip("[]")
         loopback = ""
@@ -112,6 +117,15 @@ def load_config(paths: Sequence[Path], join: Sequence[str], defaults: Members, o
             parse_address(server)
     registrations = _collect_registrations(settings, by_file)
     return AgentConfig(settings, servers, registrations, _server_tls(settings), _https_tls(settings), warnings)
+
+
+def _interface_address(name: str) -> str:
+    """Return the IPv4 address of a network interface on Linux. See `struct ifreq` in netdevice(7)."""
+    try:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            return socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(64, b"\0"))[20:24])
+    except OSError as error:
+        raise OSError(f"cannot get the IPv4 address of {name} ({error.strerror}); pass --advertise") from None
 
 
 def _source_address(server: str) -> str:

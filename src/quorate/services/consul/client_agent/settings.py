@@ -56,6 +56,7 @@ ADVICE: Final = MappingProxyType(
     }
 )
 AUTOMATIC_ADDRESS: Final = re.compile(r"|0\.0\.0\.0|\[?::\]?|\{\{ *GetPrivateIP *\}\}")
+INTERFACE_ADDRESS: Final = re.compile(r'\{\{ *GetInterfaceIP +["`]([\w.:-]{1,15})["`] *\}\}', re.ASCII)
 
 
 class CheckSettings(CheckRegistrationBody):
@@ -212,7 +213,7 @@ class AgentSettings(TlsFiles, frozen=True):
         if self.log_level.lower() not in LOG_LEVELS:
             raise ValueError(f"log_level must be one of {', '.join(LOG_LEVELS)}")
         for name in ("advertise_addr", "bind_addr"):
-            if not AUTOMATIC_ADDRESS.fullmatch(getattr(self, name)):
+            if not any(pattern.fullmatch(getattr(self, name)) for pattern in (AUTOMATIC_ADDRESS, INTERFACE_ADDRESS)):
                 _check_address(name, getattr(self, name))
         _check_address("client_addr", self.client_addr)
         for name, address in msgspec.structs.asdict(self.addresses).items():
