@@ -113,8 +113,8 @@ class AgentChecker:
         for instance in self.instances:
             self._check_order(store, instance)
         self._check_sessions(store)
-        for host in self._grace_s:
-            self._grace_s[host] -= POLL_INTERVAL_S
+        for address in self._grace_s:
+            self._grace_s[address] -= POLL_INTERVAL_S
 
     def _groups(self) -> list[tuple[int, bool, ConsulStore]]:
         """Return each serving node, whether it considers itself the leader, and its store."""
