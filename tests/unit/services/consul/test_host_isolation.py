@@ -74,13 +74,11 @@ def test_host_that_keeps_leaving_does_not_keep_another_from_joining(cluster: Clu
 
 
 class Host(AgentHost):
-    """A running client agent that has a token for its node, but no other ACL settings."""
+    """A client agent that has a token for its node, but no other ACL settings."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster.simulation, 0, "victim", cluster.nodes.client_addresses())
         self._acl = AclSettings(tokens=TokenSettings(agent=token_for(cluster, "victim")["x-consul-token"]))
-        self.start()
-        cluster.sleep(2)
 
     def load_config(self) -> AgentConfig:
         config = super().load_config()
@@ -102,12 +100,12 @@ class Host(AgentHost):
 def host(cluster: Cluster) -> Iterator[Host]:
     host = Host(cluster)
     yield host
-    host.kill()
+    host.stop(should_leave=False)  # The `finally` blocks of a killed agent would run during a later test.
+    cluster.wait_until(lambda: host.machine is None)
 
 
-def test_agent_that_restarts_during_an_outage_does_not_lend_its_token(cluster: Cluster, host: Host) -> None:
+def test_agent_that_starts_during_an_outage_does_not_lend_its_token(cluster: Cluster, host: Host) -> None:
     cluster.nodes.kill(0)
-    host.kill()
     host.start()
     cluster.sleep(1)
     host.status_of("PUT", "/v1/agent/maintenance?enable=true")
@@ -120,6 +118,8 @@ def test_anonymous_caller_cannot_evict_cached_tokens(
     cluster: Cluster, host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.services.consul.client_agent.tokens.MAX_CACHED_TOKENS", 4)
+    host.start()
+    cluster.sleep(2)
     assert host.status_of("GET", "/v1/agent/self", headers=ROOT) == 200
     for count in range(5):  # HTTP drops the spaces around a header's value.
         host.status_of("GET", f"/v1/agent/self?token=anonymous{'+' * count}")
