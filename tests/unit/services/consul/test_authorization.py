@@ -32,6 +32,8 @@ PUBLIC = [
     "GET acl/token/self",
     "GET agent/version",
     "GET catalog/connect/classified",
+    "GET internal/agent/permissions",
+    "POST internal/agent/dns",
 ]
 FILTERED = [
     "GET agent/checks",
@@ -108,6 +110,12 @@ WRITES: dict[str, Any] = {
     "PUT catalog/deregister": NODE,
     "PUT catalog/register": NODE | {"Service": {"Service": "new"}},
     "PUT event/fire/new": b"",
+    "PUT agent/force-leave/classified": b"",
+    "PUT internal/agent/heartbeat/classified": b"",
+    "GET internal/agent/node/classified": b"",
+    "PUT internal/agent/node/classified": {},
+    "DELETE internal/agent/node/classified": b"",
+    "PUT internal/agent/update/classified": {},
     "PUT kv/classified": b"",
     "PUT kv/classified?acquire=SESSION": b"",
     "DELETE kv/classified": b"",
@@ -167,7 +175,8 @@ def test_every_route_is_listed_here(node: Fixture) -> None:
 
 def test_unknown_token_is_refused(node: Fixture) -> None:
     for call in ALL_CALLS:
-        assert "status/" in call or node.send(call, ID) == (403, "ACL not found"), call
+        is_public = call.startswith(("GET status/", "GET catalog/datacenters"))
+        assert is_public or node.send(call, ID) == (403, "ACL not found"), call
 
 
 def test_lists_are_filtered(node: Fixture) -> None:

@@ -5,6 +5,8 @@ Loading checks everything and changes nothing, so a reload with an invalid file 
 
 from __future__ import annotations
 
+import fcntl
+import ipaddress
 import socket
 import ssl
 from collections.abc import Iterator, Sequence
@@ -26,6 +28,7 @@ from quorate.services.consul.client_agent.settings import (
     AUTOMATIC_ADDRESS,
     FIXED_SETTINGS,
     GOSSIP_SETTING,
+    INTERFACE_ADDRESS,
     AgentSettings,
     CheckSettings,
 )
@@ -38,6 +41,7 @@ _SUFFIXES: Final = (".hcl", ".json")
 _GOSSIP_PORT_SUFFIX: Final = ":8301"
 _DOCUMENTATION_HOST: Final = "192.0.2.1"
 """No network has this address (RFC 5737), so it selects the default route."""
+_SIOCGIFADDR: Final = 0x8915
 _RESTART_SETTINGS: Final = (
     *("node_name", "node_id", "datacenter", "data_dir", "advertise_addr", "bind_addr"),
     *("client_addr", "addresses", "ports", "log_json"),
@@ -70,14 +74,19 @@ class AgentConfig:
     def find_address(self) -> str:
         """Return the node's address: the configured one, or that from which this host reaches the servers."""
         for address in (self.settings.advertise_addr, self.settings.bind_addr):
+            if match := INTERFACE_ADDRESS.fullmatch(address):
+                return _interface_address(match[1])
             if not AUTOMATIC_ADDRESS.fullmatch(address):
                 return address.strip("[]")
-        for host, port in map(parse_address, (*self.servers, _DOCUMENTATION_HOST)):
-            with suppress(OSError):
-                family, *_, target = min(socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM))  # IPv4 comes first.
-                with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                    probe.connect(target)  # This selects a route, and sends nothing.
-                    return str(probe.getsockname()[0])
+        loopback = ""
+        for address in filter(None, map(_source_address, self.servers)):
+            if not ipaddress.ip_address(address).is_loopback:
+                return address
+            loopback = loopback or address  # This server is on the same host, but the next one may not be.
+        if loopback and "GetPrivateIP" not in self.settings.advertise_addr + self.settings.bind_addr:
+            return loopback
+        if address := _source_address(_DOCUMENTATION_HOST):
+            return address
         raise OSError("this host has no route to the servers, so its address is unknown; pass --advertise")
 
 
@@ -110,6 +119,25 @@ def load_config(paths: Sequence[Path], join: Sequence[str], defaults: Members, o
     return AgentConfig(settings, servers, registrations, _server_tls(settings), _https_tls(settings), warnings)
 
 
+def _interface_address(name: str) -> str:
+    """Return the IPv4 address of a network interface on Linux. See `struct ifreq` in netdevice(7)."""
+    try:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            return socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(64, b"\0"))[20:24])
+    except OSError as error:
+        raise OSError(f"cannot get the IPv4 address of {name} ({error.strerror}); pass --advertise") from None
+
+
+def _source_address(server: str) -> str:
+    """Return the local address from which this host reaches a server, or "" if there is no route."""
+    with suppress(OSError):
+        family, *_, target = min(socket.getaddrinfo(*parse_address(server), type=socket.SOCK_DGRAM))  # IPv4 is first.
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(target)  # This selects a route, and sends nothing.
+            return str(probe.getsockname()[0])
+    return ""
+
+
 @contextmanager
 def _blame(prefix: str) -> Iterator[None]:
     try:
@@ -135,6 +163,8 @@ def _ignore(file: Path, warnings: list[str], name: str, value: Any) -> bool:
         warnings.append(f"{file}: performance.raft_multiplier has no effect on a client agent")
         return True
     if value == FIXED_SETTINGS.get(name):
+        return True
+    if name.rpartition(".")[2] in ("namespace", "partition") and value in ("", "default"):
         return True
     if name in ADVICE:
         raise ValueError(f"the setting {name} is not supported: {ADVICE[name]}")

@@ -13,7 +13,12 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
-from quorate.services.consul.api.discovery.definitions import AgentServiceBody, CheckRegistrationBody, find_meta_error
+from quorate.services.consul.api.discovery.definitions import (
+    AgentServiceBody,
+    CheckRegistrationBody,
+    Weights,
+    find_meta_error,
+)
 from quorate.services.consul.api.process import LOG_LEVELS
 from quorate.services.consul.config import NODE_NAME
 from quorate.services.consul.dns_settings import DnsSettings, parse_recursor
@@ -51,6 +56,7 @@ ADVICE: Final = MappingProxyType(
     }
 )
 AUTOMATIC_ADDRESS: Final = re.compile(r"|0\.0\.0\.0|\[?::\]?|\{\{ *GetPrivateIP *\}\}")
+INTERFACE_ADDRESS: Final = re.compile(r'\{\{ *GetInterfaceIP +["`]([\w.:-]{1,15})["`] *\}\}', re.ASCII)
 
 
 class CheckSettings(CheckRegistrationBody):
@@ -58,11 +64,24 @@ class CheckSettings(CheckRegistrationBody):
 
     token: Secret = ""
 
+    def __post_init__(self) -> None:
+        for name in ("ttl", "interval", "timeout", "deregister_critical_service_after"):
+            if isinstance(value := getattr(self, name), int) and value:  # The API would take it for nanoseconds.
+                raise ValueError(f'{name} needs a unit, as in "{value}s"')
+
+
+class WeightSettings(Weights):
+    """A `weights` block. Unlike in the API, an omitted weight is 1."""
+
+    passing: int = 1
+    warning: int = 1
+
 
 class ServiceSettings(AgentServiceBody):
     """A `service` block."""
 
     token: Secret = ""
+    weights: WeightSettings | None = None
     checks: tuple[CheckSettings, ...] = ()
 
 
@@ -194,7 +213,7 @@ class AgentSettings(TlsFiles, frozen=True):
         if self.log_level.lower() not in LOG_LEVELS:
             raise ValueError(f"log_level must be one of {', '.join(LOG_LEVELS)}")
         for name in ("advertise_addr", "bind_addr"):
-            if not AUTOMATIC_ADDRESS.fullmatch(getattr(self, name)):
+            if not any(pattern.fullmatch(getattr(self, name)) for pattern in (AUTOMATIC_ADDRESS, INTERFACE_ADDRESS)):
                 _check_address(name, getattr(self, name))
         _check_address("client_addr", self.client_addr)
         for name, address in msgspec.structs.asdict(self.addresses).items():
