@@ -106,7 +106,7 @@ CATALOG_SAMPLES: tuple[msgspec.Struct, ...] = (
     catalog.RemoveCriticalService(node="s1", check_id="s2", status_index=3),
     catalog.RegisterClientAgent(node=_NODE, version=1),
     catalog.UpdateClientAgent(
-        node="s1", version=2, service=_SERVICE, checks=(_CHECK,), removed_service_id="s3", removed_check_id="s4"
+        node="s1", version=2, service=_SERVICE, checks=(_CHECK,), removed_service_ids=("s3",), removed_check_ids=("s4",)
     ),
     catalog.RemoveClientAgent(node="s1", version=2),
     RowSummary(id="s1", digest="s2", tags=("s3",)),

@@ -148,7 +148,7 @@ MUTANTS: Final = (
     _mutant(
         "client_agent_keeps_removed_services",
         "Anti-entropy: a client agent keeps services in the catalog that it does not have",
-        Change(f"{_AGENT}.anti_entropy", "for stored in remote_services.values():", "for stored in ():"),
+        Change(f"{_AGENT}.anti_entropy", "batches(remote_services,", "batches((),"),
     ),
     _mutant(
         "client_agent_acknowledges_before_saving",

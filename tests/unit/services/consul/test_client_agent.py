@@ -266,3 +266,19 @@ def test_delayed_write_is_refused_after_the_agent_has_undone_its_change(cluster:
     body = {"Checks": [{"CheckID": "service:web", "Name": "web", "ServiceID": "web", "Status": "critical"}]}
     assert cluster.put(f"{protocol.UPDATE_PATH}{NAME}?version={version}", body).status == 412
     assert cluster.is_passing() and cluster.is_locked()
+
+
+def test_foreign_instances_are_removed_with_few_writes(cluster: AgentCluster) -> None:
+    resume = cluster.cut(servers.parse_address(cluster.host.address)[0], 0, 1, 2)
+    flood = [{"Service": {"Verb": "set", "Node": NAME, "Service": {"Service": f"s{number}"}}} for number in range(120)]
+    assert cluster.put("/v1/txn", flood).status == 200
+    index = cluster.store(0).index
+    resume()
+    cluster.wait_until(lambda: list(cluster.get(f"/v1/catalog/node/{NAME}").json["Services"]) == ["web"])
+    assert cluster.store(0).index - index < 5
+
+
+def test_large_body_is_refused_before_the_agent_buffers_it(cluster: AgentCluster) -> None:
+    cluster.cut(servers.parse_address(cluster.host.address)[0], 0, 1, 2)
+    reply = cluster.ask("PUT", "snapshot", "x" * (9 << 20))
+    assert reply.status == 413 and "too large" in reply.text

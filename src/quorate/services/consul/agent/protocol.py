@@ -4,7 +4,7 @@
     GET    node/NODE        returns a `NodeSummary`
     PUT    node/NODE        registers the node, and makes its serfHealth check pass
     DELETE node/NODE        removes the node
-    PUT    update/NODE      writes or removes one service, or checks
+    PUT    update/NODE      writes or removes services and checks
     GET    permissions      returns the `Permissions` of the request's token
     POST   dns              answers a `DnsQuestion` with the permissions of the request's token
 

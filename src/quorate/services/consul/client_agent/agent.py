@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import Response
@@ -25,7 +26,7 @@ from quorate.services.consul.agent import protocol
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.agent.liveness import Agent, agent_node
 from quorate.services.consul.agent.timers import Timers
-from quorate.services.consul.api import process, snapshot
+from quorate.services.consul.api import process
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.body import Body
 from quorate.services.consul.api.discovery import agent as agent_api
@@ -54,6 +55,8 @@ _log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS: Final = 4_096
 """The limit for each HTTP listener. A forwarded request needs a second file descriptor."""
+MAX_BODY_BYTES: Final = 8 << 20
+"""A body is buffered before a server authorizes it, so this must be small compared with a container's memory."""
 MAX_STATE_BYTES: Final = 16 << 20
 """The limit for an agent's services and checks. Each pass and each save handles all of them in one step."""
 DNS_TIMEOUT_S: Final = 1.5
@@ -125,8 +128,8 @@ class ClientAgent:
             extra_addresses=settings.listeners(),
             outbound_policy=lambda: self.config.settings.outbound.policy(),
             scheduler=scheduler,
+            memory=MemoryBudget(MIN_MEMORY_BYTES),
         )
-        facilities.quota.limit_bytes, facilities.quota.measure = MAX_STATE_BYTES, lambda: store.size_bytes
         identity = ConsulConfig(datacenter=settings.datacenter, node_name=settings.node_name)
         self._backend = backend = Backend(store, group, facilities, identity)
         self._state = LocalState(backend, group)
@@ -136,6 +139,8 @@ class ClientAgent:
         self._dns = DnsListener(backend, self._ask_dns, settings.dns_settings(), settings.recursor_addresses())
         timers = Timers(backend)
         checks = _LocalCheckRunner(backend, timers, read_remote=self._read_for_alias, runs_scripts=True)
+        facilities.quota.limit_bytes = MAX_STATE_BYTES
+        facilities.quota.measure = lambda: store.size_bytes + checks.memory_bytes
         backend.components += [self._tokens, BlockingQueries(backend), self._state, self._writer, timers, checks]
         backend.components += [self._anti_entropy, self._dns]
         self._host = ComponentHost(backend)
@@ -154,7 +159,7 @@ class ClientAgent:
         router = AgentRouter(self._backend, self._servers, self._local_routes())
         facilities, listeners = self._backend.config, list[HttpServer]()
         options = HttpOptions(
-            MAX_CONNECTIONS, snapshot.MAX_ARCHIVE_BYTES, KEEP_ALIVE_S, response_timeout_s=None, allow_half_close=False
+            MAX_CONNECTIONS, MAX_BODY_BYTES, KEEP_ALIVE_S, response_timeout_s=None, allow_half_close=False
         )
         try:
             await self._host.start()

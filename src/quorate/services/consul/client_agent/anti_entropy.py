@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from quorate.common.runtime.log_throttle import LogLimiter
+from quorate.common.runtime.steps import batches
 from quorate.services.consul.agent import protocol
 from quorate.services.consul.agent.protocol import NodeSummary, RowSummary
 from quorate.services.consul.api.discovery.definitions import MAX_CHECKS
@@ -46,6 +47,8 @@ REFUSED_RETRY_INTERVAL_S: Final = 5.0
 """The delay before a pass repeats a write that the servers have refused, for example because of its token."""
 SYNC_WAIT_S: Final = 2.0
 """How long a request waits for its change to reach the catalog. It succeeds even if the change does not."""
+MAX_REMOVALS_PER_WRITE: Final = 128
+"""One transaction can add this many foreign instances to the node."""
 LEAVE_TIMEOUT_S: Final = 5.0
 FAILURE_SCAN_WRITES: Final = 25
 """After this many writes, a long pass looks for checks that have failed since it began."""
@@ -239,10 +242,10 @@ class AntiEntropy(Component):
         for service in sorted(services, key=lambda each: fold_case(each.id) not in urgent_ids):
             stored = remote_services.pop(fold_case(service.id), None)
             yield from self._service_updates(service, stored, changed_checks[service.id])
-        for stored in remote_services.values():
-            yield _Update(f"removal of the service {stored.id}", {"RemovedServiceID": stored.id})
-        for stored in remote_checks.values():
-            yield _Update(f"removal of the check {stored.id}", {"RemovedCheckID": stored.id})
+        for ids in batches(remote_services, MAX_REMOVALS_PER_WRITE):
+            yield _Update("removal of services", {"RemovedServiceIDs": ids})
+        for ids in batches(remote_checks, MAX_REMOVALS_PER_WRITE):
+            yield _Update("removal of checks", {"RemovedCheckIDs": ids})
 
     def _service_updates(self, service: Service, stored: RowSummary | None, checks: list[Check]) -> Iterator[_Update]:
         service, token = self._with_overridden_tags(service, stored), self._token_of(service)

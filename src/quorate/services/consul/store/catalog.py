@@ -144,14 +144,14 @@ class RegisterClientAgent(Command, frozen=True, tag=41):
 
 
 class UpdateClientAgent(Command, frozen=True, tag=42):
-    """Writes or removes a service and checks on a client agent's node."""
+    """Writes a service and checks on a client agent's node, and then removes others."""
 
     node: str
     version: int
     service: Service | None = None
     checks: tuple[Check, ...] = ()
-    removed_service_id: str = ""
-    removed_check_id: str = ""
+    removed_service_ids: tuple[str, ...] = ()
+    removed_check_ids: tuple[str, ...] = ()
 
 
 class RemoveClientAgent(Command, frozen=True, tag=43):
@@ -404,16 +404,18 @@ def update_client_agent(state: State, command: UpdateClientAgent) -> Steps[int |
     name = command.node
     if not _has_version(state, name, command.version):
         return _version_mismatch()
-    if command.removed_service_id or command.removed_check_id:
-        result = yield from deregister(state, Deregister(name, command.removed_service_id, command.removed_check_id))
-    elif failure := check_reserved_ids(command.service.id if command.service else "", command.checks):
+    if failure := check_reserved_ids(command.service.id if command.service else "", command.checks):
         return failure
-    else:
-        result = yield from register(
-            state, Register(Node(name), command.service, command.checks, skip_node_update=True), is_from_agent=True
-        )
-    if isinstance(result, Failure):
+    registration = Register(Node(name), command.service, command.checks, skip_node_update=True)
+    if isinstance(result := (yield from register(state, registration, is_from_agent=True)), Failure):
         return Failure(409, result.message)  # The agent takes status 500 for an outage.
+    for service_id in command.removed_service_ids:
+        yield from _delete_service(state, rows.get_service(state.table, name, service_id))
+        yield ROW_WORK
+    for check_id in command.removed_check_ids:
+        if not _is_protected_check(state.table, name, check_id):
+            yield from _delete_check(state, rows.get_check(state.table, name, check_id))
+        yield ROW_WORK
     return _raise_version(state, name)
 
 

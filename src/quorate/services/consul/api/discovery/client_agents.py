@@ -47,8 +47,8 @@ class _UpdateBody(Body):
     """The token that registered `service` and `checks` with the agent."""
     service: CatalogServiceBody | None = None
     checks: tuple[CatalogCheckBody, ...] = ()
-    removed_service_id: Name = ""
-    removed_check_id: Name = ""
+    removed_service_ids: tuple[Name, ...] = ()
+    removed_check_ids: tuple[Name, ...] = ()
 
 
 def _authorize_node(request: Request) -> str:
@@ -163,7 +163,7 @@ async def update(request: Request) -> Response:
         _authorize_check(request, body.token, service, check)
         checks.append(_within_quota(request, check))
     command = catalog.UpdateClientAgent(
-        name, request.uint("version") or 0, service, tuple(checks), body.removed_service_id, body.removed_check_id
+        name, request.uint("version") or 0, service, tuple(checks), body.removed_service_ids, body.removed_check_ids
     )
     return request.respond(await request.submit(command))
 
