@@ -270,11 +270,12 @@ def test_delayed_write_is_refused_after_the_agent_has_undone_its_change(cluster:
 
 def test_foreign_instances_are_removed_with_few_writes(cluster: AgentCluster) -> None:
     resume = cluster.cut(servers.parse_address(cluster.host.address)[0], 0, 1, 2)
+    before = cluster.get("/v1/catalog/services").json
     flood = [{"Service": {"Verb": "set", "Node": NAME, "Service": {"Service": f"s{number}"}}} for number in range(120)]
     assert cluster.put("/v1/txn", flood).status == 200
     index = cluster.store(0).index
     resume()
-    cluster.wait_until(lambda: list(cluster.get(f"/v1/catalog/node/{NAME}").json["Services"]) == ["web"])
+    cluster.wait_until(lambda: cluster.get("/v1/catalog/services").json == before)
     assert cluster.store(0).index - index < 5
 
 

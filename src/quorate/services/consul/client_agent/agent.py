@@ -155,34 +155,32 @@ class ClientAgent:
         return self._backend.store
 
     async def run(self) -> None:
-        """Serve until `stop` is called. Raises `OSError` if an address cannot be bound."""
+        """Serve until `stop` is called. Raises `OSError` if an address cannot be bound; the process must then exit."""
         router = AgentRouter(self._backend, self._servers, self._local_routes())
         facilities, listeners = self._backend.config, list[HttpServer]()
         options = HttpOptions(
             MAX_CONNECTIONS, MAX_BODY_BYTES, KEEP_ALIVE_S, response_timeout_s=None, allow_half_close=False
         )
-        try:
-            await self._host.start()
-            for name, (host, port) in facilities.extra_addresses.items():
-                if name != "dns":
-                    server = HttpServer(partial(router.handle, host), options, facilities.scheduler, facilities.memory)
-                    listeners.append(server)
-                    await server.listener.bind(host, port, self._https_credentials if name == "https" else None)
-                _log.info("serving %s on %s:%d", name.upper(), host, port)
-            await self._host.open()
-            while not self._should_leave.done():
-                self._host.tick(self._backend.group.now_ms())
-                await asyncio.sleep(TICK_MS / 1000)
-            if self._should_leave.result():
-                await self._anti_entropy.leave()
-            self._has_left.set()
-            with suppress(ConsulError):  # The writer has logged it.
-                await self._writer.save()
-        finally:
-            for server in listeners:
-                await server.stop(DRAIN_TIMEOUT_S)
-            await self._host.stop()
-            self._servers.close()
+        await self._host.start()
+        for name, (host, port) in facilities.extra_addresses.items():
+            if name != "dns":
+                server = HttpServer(partial(router.handle, host), options, facilities.scheduler, facilities.memory)
+                listeners.append(server)
+                await server.listener.bind(host, port, self._https_credentials if name == "https" else None)
+            _log.info("serving %s on %s:%d", name.upper(), host, port)
+        await self._host.open()
+        while not self._should_leave.done():
+            self._host.tick(self._backend.group.now_ms())
+            await asyncio.sleep(TICK_MS / 1000)
+        if self._should_leave.result():
+            await self._anti_entropy.leave()
+        self._has_left.set()
+        with suppress(ConsulError):  # The writer has logged it.
+            await self._writer.save()
+        for server in listeners:
+            await server.stop(DRAIN_TIMEOUT_S)
+        await self._host.stop()
+        self._servers.close()
 
     def stop(self, *, should_leave: bool) -> None:
         """Make `run` return. Leaving removes the node from the catalog, and thereby ends its sessions."""
