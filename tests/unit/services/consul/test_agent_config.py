@@ -127,6 +127,7 @@ def test_error_names_the_invalid_file(tmp_path: Path, name: str, text: str, reas
         ("--join fd00::1", 78, "HOST:PORT"),
         ("--join http://q0", 78, "HOST:PORT"),
         ("--join q0 --config-dir missing", 78, "missing: No such file"),
+        ("--join q0 --dns-port 8500", 78, "their own port"),
         ("--join q0 --node a/b", 78, "node_name"),
     ],
 )

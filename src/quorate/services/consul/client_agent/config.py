@@ -174,6 +174,8 @@ def _ignore(file: Path, warnings: list[str], name: str, value: Any) -> bool:
 def _check_combination(settings: AgentSettings) -> None:
     if not settings.node_name:
         raise ValueError("node_name must not be empty")
+    if len(set(listeners := settings.listeners().values())) < len(listeners):
+        raise ValueError("HTTP, HTTPS and DNS each need their own port")
     if settings.primary_datacenter not in ("", settings.datacenter):
         raise ValueError("primary_datacenter must equal datacenter, because Quorate does not support federation")
 
