@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import closing
 from dataclasses import replace
 from http import HTTPStatus
+from http.client import HTTPConnection
 from itertools import count
 from typing import TypeVar
 
@@ -431,3 +433,29 @@ def test_client_does_not_reuse_connection_closed_by_server() -> None:
 def test_invalid_header_error_does_not_leak_value() -> None:
     with pytest.raises(ValueError, match=r"contains a line break: \['authorization'\]$"):
         encode_head("GET / HTTP/1.1", [("host", "a"), ("authorization", "Bearer secret\n")])
+
+
+@pytest.mark.parametrize(("path", "status"), [("/", 413), ("/upload", 403)])
+def test_client_that_sends_all_of_a_refused_body_gets_the_response(path: str, status: int) -> None:
+    """This uses real sockets, because closing one with unread input resets the connection."""
+
+    def upload(port: int) -> int:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.request("PUT", path, bytes(8 << 20))
+            return connection.getresponse().status
+
+    async def run() -> int:
+        options = replace(
+            OPTIONS,
+            request_timeout_s=60,
+            max_body_bytes_by_path={"/upload": 16 << 20},
+            authorize_upload=lambda request: text_response("denied", HTTPStatus.FORBIDDEN),
+        )
+        server = HttpServer(echo_handler, options)
+        await server.listener.bind("127.0.0.1", 0)
+        try:
+            return await asyncio.to_thread(upload, server.listener.port)
+        finally:
+            await server.stop()
+
+    assert asyncio.run(run()) == status

@@ -17,6 +17,7 @@ from time import perf_counter
 from typing import Final, cast
 
 import h11
+from msgspec.structs import replace
 
 from quorate.common.runtime.memory import BUFFERS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
@@ -496,7 +497,7 @@ class HttpConnection(asyncio.Protocol):
                 if 0 < self._body_bytes - self._options.max_body_bytes <= len(event.data):
                     assert self._request is not None
                     if (rejection := self._options.authorize_upload(self._make_request(self._request))) is not None:
-                        self._send(rejection)
+                        self._refuse_body(rejection)
                         return
                 if len(self._body_chunks) > MAX_BODY_CHUNKS and self._body_bytes < len(self._body_chunks) * 64:
                     self._send(text_response("the body has too many small chunks\n", HTTPStatus.BAD_REQUEST))
@@ -519,9 +520,12 @@ class HttpConnection(asyncio.Protocol):
     def _reject_large_body(self) -> None:
         # OpenTofu and Vault look for "is too large" in the errors of the Consul API.
         message = f"the request is too large: the body is larger than {self._max_body_bytes()} bytes\n"
-        response = text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+        self._refuse_body(text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE))
+
+    def _refuse_body(self, response: Response) -> None:
+        """Respond before the body is complete, and drop the rest of it."""
         self._is_discarding = True
-        self._send(Response(response.status, response.content_type, response.body, (CONNECTION_CLOSE,)))
+        self._send(replace(response, headers=(*response.headers, CONNECTION_CLOSE)))
 
     def _respond(self, request: Request) -> None:
         """Call the handler, and send its response now or arrange to send it when it is ready."""
