@@ -233,6 +233,12 @@ def test_up_requires_operator_token_on_etcd_port_and_survives_nohup(tmp_path: Pa
         up.stop()
 
 
+def test_peer_urls_use_https_with_tls_between_peers(node: SecuredNode) -> None:
+    """kubeadm finds a member by comparing its whole peer URL."""
+    _, body = http(node.ports["etcd"], "/v3/cluster/member/list", {}, node.tls("operator-ann"))
+    assert [f"https://127.0.0.1:{node.ports['peer']}"] in [each["peerURLs"] for each in json.loads(body)["members"]]
+
+
 def printed_config(output: str) -> str:
     match = re.search(r"  cluster = .*?\n\n", output, re.DOTALL)
     assert match is not None, output

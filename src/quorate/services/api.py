@@ -676,6 +676,8 @@ class Member:
     """The host:port at which clients of the calling service reach the member. It is empty until the member has first
     joined.
     """
+    uses_peer_tls: bool = False
+    """Whether this node is configured to use TLS with its peers, and so with `address`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,7 @@ class ClusterApi:
                 member.voter or member.auto_promote,
                 member.name,
                 dict(member.client_addresses).get(self._service, ""),
+                uses_peer_tls=self._node.handshake.tls is not None,
             )
             for member in self._node.members.members.values()
         ]

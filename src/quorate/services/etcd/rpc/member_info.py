@@ -42,7 +42,7 @@ class MemberDirectory:
         return pb.Member(
             ID=self.member_id(member.node),
             name=member.name,
-            peerURLs=[f"http://{member.address}"],
+            peerURLs=[f"{'https' if member.uses_peer_tls else 'http'}://{member.address}"],
             clientURLs=[f"{self._scheme}://{member.client_address}"] if member.client_address else [],
             isLearner=not member.is_voter,
         )
