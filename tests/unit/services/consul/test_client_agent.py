@@ -16,7 +16,7 @@ from quorate.lab.simulation.harness.fault_state import FaultState, Undo
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.client import HttpClient
 from quorate.services.consul.agent import client_liveness, protocol
-from quorate.services.consul.client_agent import servers
+from quorate.services.consul.client_agent import agent, servers
 from quorate.services.consul.store import catalog_rows as rows
 from tests.support.consul_cluster import Cluster, Reply
 
@@ -283,3 +283,33 @@ def test_large_body_is_refused_before_the_agent_buffers_it(cluster: AgentCluster
     cluster.cut(servers.parse_address(cluster.host.address)[0], 0, 1, 2)
     reply = cluster.ask("PUT", "snapshot", "x" * (9 << 20))
     assert reply.status == 413 and "too large" in reply.text
+
+
+def test_checks_of_a_service_with_the_longest_name_reach_the_catalog(cluster: AgentCluster) -> None:
+    name = "n" * 1024
+    assert cluster.ask("PUT", "agent/service/register", WEB | {"Name": name}).status == 200
+    for enable, statuses in ("true", ["critical", "passing"]), ("false", ["passing"]):
+        assert cluster.ask("PUT", f"agent/service/maintenance/{name}?enable={enable}").status == 200
+        assert sorted(check["Status"] for check in cluster.get(f"/v1/health/checks/{name}").json) == statuses
+
+
+@pytest.mark.parametrize("path", ["maintenance", "service/maintenance/web"])
+def test_full_agent_can_enter_maintenance(cluster: AgentCluster, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    monkeypatch.setattr(agent, "MAX_STATE_BYTES", 1)
+    cluster.host.kill(power_loss=False)
+    cluster.host.start()
+    cluster.sleep(1)
+    assert cluster.ask("PUT", "agent/service/register", {"Name": "other"}).status == 507
+    assert cluster.is_passing()
+    assert cluster.ask("PUT", f"agent/{path}?enable=true").status == 200
+    assert not cluster.is_passing()
+
+
+def test_service_whose_outputs_exceed_one_request_is_registered_again(cluster: AgentCluster) -> None:
+    checks = [{"CheckID": name, "TTL": "1h", "OutputMaxSize": 1 << 20} for name in "abc"]
+    assert cluster.ask("PUT", "agent/service/register", {"Name": "db", "Checks": checks}).status == 200
+    for name in "abc":
+        cluster.ask("PUT", f"agent/check/update/{name}", {"Status": "passing", "Output": "x" * 400_000})
+    assert cluster.put("/v1/catalog/deregister", {"Node": NAME, "ServiceID": "db"}).status == 200
+    cluster.sleep(10)
+    assert [len(check["Output"]) for check in cluster.get("/v1/health/checks/db").json] == [400_000] * 3

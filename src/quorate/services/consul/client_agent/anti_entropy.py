@@ -49,6 +49,8 @@ SYNC_WAIT_S: Final = 2.0
 """How long a request waits for its change to reach the catalog. It succeeds even if the change does not."""
 MAX_REMOVALS_PER_WRITE: Final = 128
 """One transaction can add this many foreign instances to the node."""
+MAX_INCLUDED_TEXT_CHARS: Final = 64 << 10
+"""If a service's checks have more output and notes, these follow in separate writes, so that each fits a request."""
 LEAVE_TIMEOUT_S: Final = 5.0
 FAILURE_SCAN_WRITES: Final = 25
 """After this many writes, a long pass looks for checks that have failed since it began."""
@@ -253,11 +255,14 @@ class AntiEntropy(Component):
             # A critical check needs no token of its own. If there are too many checks, the critical ones go first.
             included = [check for check in checks if check.status == CRITICAL or self._token_of(check) == token]
             included = sorted(included, key=lambda check: check.status != CRITICAL)[:MAX_CHECKS]
-            included_ids = {check.id for check in included}
-            checks = [check for check in checks if check.id not in included_ids]
+            if sum(len(check.output) + len(check.notes) for check in included) > MAX_INCLUDED_TEXT_CHARS:
+                included, fallbacks = [msgspec.structs.replace(check, output="", notes="") for check in included], []
+            else:
+                included_ids, fallbacks = {check.id for check in included}, list(map(self._check_update, included))
+                checks = [check for check in checks if check.id not in included_ids]
             fields = agent_service_json(service, self.backend.settings.datacenter) | {"Meta": service.meta}
             body = {"Token": token, "Service": fields, "Checks": list(map(_check_json, included))}
-            yield _Update(f"service {service.id}", body, list(map(self._check_update, included)) if stored else ())
+            yield _Update(f"service {service.id}", body, fallbacks if stored else ())
         yield from map(self._check_update, checks)
 
     def _with_overridden_tags(self, service: Service, stored: RowSummary | None) -> Service:

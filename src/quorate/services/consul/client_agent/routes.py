@@ -24,6 +24,8 @@ from quorate.services.consul.client_agent.servers import REQUEST_TIMEOUT_S, Call
 from quorate.services.consul.client_agent.state_file import StateWriter
 from quorate.services.consul.client_agent.tokens import AgentTokens
 from quorate.services.consul.errors import ConsulError, ServerError
+from quorate.services.consul.store.catalog import AddCheck
+from quorate.services.consul.store.catalog_rows import MAINTENANCE
 from quorate.services.consul.store.state import Command
 
 SNAPSHOT_TIMEOUT_S: Final = 600.0
@@ -50,7 +52,10 @@ class _LocalRequest(Request):
 
     async def submit(self, command: Command, cost: Cost | None = None) -> Any:
         backend = self.backend
-        if command.adds_data:
+        if isinstance(command, AddCheck) and command.check.type == MAINTENANCE:
+            if backend.config.quota.is_reached():  # The number of these checks is bounded, but a reason can be long.
+                command = AddCheck(replace(command.check, notes=""))
+        elif command.adds_data:
             backend.check_quota()
         result = backend.component(LocalState).execute(command, self.own_token)
         backend.component(AntiEntropy).request_pass()  # A new token changes no row, but may allow a refused write.

@@ -13,6 +13,7 @@ from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.body import TENANCY_FIELDS, Body
 from quorate.services.consul.api.discovery.definitions import (
     CatalogCheckBody,
+    CheckName,
     Name,
     ServiceBody,
     Weights,
@@ -98,7 +99,7 @@ class DeregisterBody(Body):
     datacenter: str = ""
     node: Name = ""
     service_id: Name = ""
-    check_id: Name = ""
+    check_id: CheckName = ""
 
 
 async def register(request: Request) -> Response:

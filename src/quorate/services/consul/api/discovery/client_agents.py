@@ -18,7 +18,13 @@ from quorate.services.consul.agent.liveness import agent_node
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.body import Body
 from quorate.services.consul.api.discovery.catalog import CatalogServiceBody
-from quorate.services.consul.api.discovery.definitions import CatalogCheckBody, Name, find_meta_error, limit_checks
+from quorate.services.consul.api.discovery.definitions import (
+    CatalogCheckBody,
+    CheckName,
+    Name,
+    find_meta_error,
+    limit_checks,
+)
 from quorate.services.consul.api.discovery.listing import ROW_WORK, Listing, find, require_tail
 from quorate.services.consul.api.discovery.permissions import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
 from quorate.services.consul.api.request import EMPTY, Request, Route
@@ -48,7 +54,7 @@ class _UpdateBody(Body):
     service: CatalogServiceBody | None = None
     checks: tuple[CatalogCheckBody, ...] = ()
     removed_service_ids: tuple[Name, ...] = ()
-    removed_check_ids: tuple[Name, ...] = ()
+    removed_check_ids: tuple[CheckName, ...] = ()
 
 
 def _authorize_node(request: Request) -> str:

@@ -36,6 +36,8 @@ _SCRIPT_ADVICE: Final = (
 
 Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 """A string that becomes part of row keys."""
+CheckName: TypeAlias = Annotated[str, msgspec.Meta(max_length=1024 + 32, pattern=r"^[^\x00]*$")]
+"""A check's ID or name in the catalog. An agent derives some from a `Name`, as in `_service_maintenance:ID`."""
 Int: TypeAlias = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Duration: TypeAlias = str | Int
 """A duration in Go's notation, or in nanoseconds."""
@@ -190,8 +192,8 @@ class CatalogCheckBody(Body):
     unsupported_fields = (*TENANCY_FIELDS, "PeerName", "ExposedPort")
 
     node: Name = ""
-    check_id: Name = ""
-    name: Name = ""
+    check_id: CheckName = ""
+    name: CheckName = ""
     status: str = ""
     notes: str = ""
     output: str = ""
