@@ -90,6 +90,12 @@ def test_gossip_settings_produce_warnings_without_their_values(tmp_path: Path) -
     ("name", "text", "reason"),
     [
         ("b.json", '{"service": {"name": "x"}', "line 1"),
+        pytest.param(
+            "b.json",
+            json.dumps({"dns_config": {"service_ttl": {f"{n:0200}": "1s" for n in range(400)}}}),
+            "exceeds",
+            id="many-ttls",
+        ),
         ("b.json", "[]", "expected an object"),
         ("b.json", r'{"service": {"name": "\ud800"}}', "surrogates"),
         ("b.hcl", "\nservice {", "line 2"),

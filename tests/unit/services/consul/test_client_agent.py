@@ -313,3 +313,15 @@ def test_service_whose_outputs_exceed_one_request_is_registered_again(cluster: A
     assert cluster.put("/v1/catalog/deregister", {"Node": NAME, "ServiceID": "db"}).status == 200
     cluster.sleep(10)
     assert [len(check["Output"]) for check in cluster.get("/v1/health/checks/db").json] == [400_000] * 3
+
+
+def test_failing_check_that_exceeds_the_quota_still_hides_its_instance(cluster: AgentCluster) -> None:
+    for node in range(3):
+        cluster.frontend(node).backend.config.quota.limit_bytes = 1
+    replacement = WEB | {"Check": {"CheckID": "new", "TTL": "1h"}}
+    assert cluster.ask("PUT", "agent/service/register?replace-existing-checks", replacement).status == 200
+    before = cluster.get("/v1/health/service/web?passing")
+    cluster.sleep(12)
+    assert before.json == [] and cluster.get("/v1/health/service/web?passing").index == before.index
+    cluster.ask("PUT", "agent/check/pass/new")
+    cluster.wait_until(cluster.is_passing, 1)

@@ -33,6 +33,7 @@ DNS_PATH: Final = f"{PATH_PREFIX}dns"
 AGENT_HEADER: Final = "quorate-agent"
 """Names the agent that sent or forwarded a request. The server then gives its certificate no operator rights."""
 
+MAX_DNS_QUESTION_BYTES: Final = 64 << 10
 HEARTBEAT_INTERVAL_S: Final = 3.0
 HEARTBEAT_TIMEOUT_S: Final = 2.0
 """How long an agent waits for one server to confirm a heartbeat."""

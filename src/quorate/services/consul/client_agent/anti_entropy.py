@@ -25,6 +25,7 @@ from quorate.services.consul.agent import protocol
 from quorate.services.consul.agent.protocol import NodeSummary, RowSummary
 from quorate.services.consul.api.discovery.definitions import MAX_CHECKS
 from quorate.services.consul.api.discovery.json_forms import Json, agent_service_json
+from quorate.services.consul.api.discovery.permissions import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.client_agent.local_state import LocalState
 from quorate.services.consul.client_agent.servers import (
@@ -37,7 +38,7 @@ from quorate.services.consul.client_agent.servers import (
 from quorate.services.consul.client_agent.tokens import AgentTokens
 from quorate.services.consul.errors import ConsulError, ServerError
 from quorate.services.consul.store.catalog import VERSION_MISMATCH
-from quorate.services.consul.store.catalog_rows import CATALOG_PREFIX, CRITICAL, Check, Service, fold_case
+from quorate.services.consul.store.catalog_rows import CATALOG_PREFIX, CRITICAL, MAINTENANCE, Check, Service, fold_case
 
 _log = logging.getLogger(__name__)
 
@@ -204,11 +205,15 @@ class AntiEntropy(Component):
         self.is_registered, version, services = True, remote.version, self._state.services()
         updates = list(self._find_updates(services, remote))[::-1]
         healthy_ids, write_count = {check.id for check in self._state.checks() if check.status != CRITICAL}, 0
+        written_ids: set[str] = set()
         while updates:
             write_count += 1
             if write_count % FAILURE_SCAN_WRITES == 0 and self._is_due.is_set():
                 updates += self._take_failures(healthy_ids, updates)
             update = updates.pop()
+            written_ids.update(fold_case(check["CheckID"]) for check in update.body.get("Checks", ()))
+            if removed_ids := update.body.get("RemovedCheckIDs"):  # A fallback may have written one of them again.
+                update.body["RemovedCheckIDs"] = [id_ for id_ in removed_ids if id_ not in written_ids]
             try:
                 version = await self._write("PUT", protocol.UPDATE_PATH, version, update.body)
             except ConsulError as error:
@@ -273,7 +278,12 @@ class AntiEntropy(Component):
         return msgspec.structs.replace(service, tags=stored.tags)
 
     def _check_update(self, check: Check) -> _Update:
-        return _Update(f"check {check.id}", {"Token": self._token_of(check), "Checks": [_check_json(check)]})
+        fallbacks = []
+        if check.status == CRITICAL and check.type != MAINTENANCE:
+            # At their quota, the servers accept no new check except this one, which also hides the instance.
+            id_ = SERVICE_MAINTENANCE_PREFIX + check.service_id if check.service_id else NODE_MAINTENANCE_ID
+            fallbacks = [self._check_update(Check(check.node, id_, service_id=check.service_id, type=MAINTENANCE))]
+        return _Update(f"check {check.id}", {"Token": self._token_of(check), "Checks": [_check_json(check)]}, fallbacks)
 
     def _token_of(self, row: Service | Check) -> str:
         return self._tokens.for_registration(self._state.registration_of(row))

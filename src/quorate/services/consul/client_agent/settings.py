@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
+from quorate.services.consul.agent.protocol import MAX_DNS_QUESTION_BYTES
 from quorate.services.consul.api.discovery.definitions import (
     AgentServiceBody,
     CheckRegistrationBody,
@@ -218,7 +219,8 @@ class AgentSettings(TlsFiles, frozen=True):
         _check_address("client_addr", self.client_addr)
         for name, address in msgspec.structs.asdict(self.addresses).items():
             _check_address(f"addresses.{name}", address or self.client_addr)
-        self.dns_settings()
+        if len(msgspec.json.encode(self.dns_settings())) > (limit_bytes := MAX_DNS_QUESTION_BYTES // 2):
+            raise ValueError(f"dns_config exceeds {limit_bytes} bytes; use `prefix*` patterns in service_ttl")
         self.recursor_addresses()
 
     def listeners(self) -> dict[str, tuple[str, int]]:

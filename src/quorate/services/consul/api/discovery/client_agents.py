@@ -38,8 +38,6 @@ from quorate.services.consul.store.catalog_rows import CRITICAL, Check, Service
 from quorate.services.consul.store.state import State
 from quorate.services.consul.uuids import UUID
 
-MAX_DNS_QUESTION_BYTES: Final = 64 << 10
-
 
 class _NodeBody(Body):
     id: str = ""
@@ -221,7 +219,7 @@ def permissions(request: Request) -> Response:
 async def answer_dns(request: Request) -> Response:
     request.resolve_token()
     try:
-        question = msgspec.json.decode(request.http.body[:MAX_DNS_QUESTION_BYTES], type=protocol.DnsQuestion)
+        question = msgspec.json.decode(request.http.body[: protocol.MAX_DNS_QUESTION_BYTES], type=protocol.DnsQuestion)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ConsulError(400, f"Request decode failed: {error}") from None
     if len(question.query) > MAX_QUERY_BYTES:
