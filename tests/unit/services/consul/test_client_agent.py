@@ -83,6 +83,10 @@ class AgentCluster(Cluster):
     def is_locked(self) -> bool:
         return "Session" in self.get("/v1/kv/lock", node=self.leader).json[0]
 
+    def set_used_quota(self, size_bytes: int) -> None:
+        for node in range(3):
+            self.frontend(node).backend.config.quota.measure = lambda: size_bytes
+
     def version(self) -> int:
         return int(self.get(protocol.NODE_PATH + NAME).json["version"])
 
@@ -202,9 +206,7 @@ def test_full_disk_fails_registrations_but_not_the_agent(cluster: AgentCluster) 
 
 
 def test_health_stays_current_at_the_storage_quota(cluster: AgentCluster) -> None:
-    quotas = [cluster.frontend(node).backend.config.quota for node in range(3)]
-    for quota in quotas:
-        quota.limit_bytes = 1
+    cluster.set_used_quota(1 << 60)
     assert cluster.ask("PUT", "agent/service/register", {"Name": "new"}).status == 200
     assert "quota" in cluster.ask("GET", "agent/self").json["Stats"]["agent"]["sync_error"]
     for path, is_passing in (
@@ -220,8 +222,7 @@ def test_health_stays_current_at_the_storage_quota(cluster: AgentCluster) -> Non
     cluster.wait_until(lambda: not cluster.is_alive(), 15)
     cluster.host.start()
     cluster.wait_until(cluster.is_alive, 1)
-    for quota in quotas:
-        quota.limit_bytes = 1 << 30
+    cluster.set_used_quota(0)
     cluster.sleep(6)
     assert cluster.get("/v1/catalog/service/new").json
 
@@ -316,8 +317,7 @@ def test_service_whose_outputs_exceed_one_request_is_registered_again(cluster: A
 
 
 def test_failing_check_that_exceeds_the_quota_still_hides_its_instance(cluster: AgentCluster) -> None:
-    for node in range(3):
-        cluster.frontend(node).backend.config.quota.limit_bytes = 1
+    cluster.set_used_quota(1 << 60)
     replacement = WEB | {"Check": {"CheckID": "new", "TTL": "1h"}}
     assert cluster.ask("PUT", "agent/service/register?replace-existing-checks", replacement).status == 200
     before = cluster.get("/v1/health/service/web?passing")
