@@ -226,6 +226,7 @@ def run_page(page: Page, directory: Path) -> None:
     for name in ("deploy", "examples"):
         (directory / name).symlink_to(ROOT / name)
     os.environ.update(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", PYTHONUNBUFFERED="1")
+    os.environ["ETCDCTL_DIAL_TIMEOUT"] = "20s"  # On a busy machine, a login can take longer than the default of 2 s.
     commands = [command for block in page.blocks if block.is_runnable for command, _ in block.commands()]
     if not any(map(STARTS_CLUSTER.search, commands)):
         quorate.Server(port=2379, zookeeper_port=2181).start()
