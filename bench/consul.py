@@ -178,7 +178,7 @@ async def measure_heartbeats(endpoints: Sequence[str], process_id: int, count: i
         with contextlib.closing(ServerPool(name, random.Random())) as servers:
             servers.configure(endpoints, None)
             for number in itertools.count():
-                await asyncio.sleep(protocol.HEARTBEAT_INTERVAL_S * random.uniform(0.9 if number else 0, 1))
+                await asyncio.sleep(protocol.HEARTBEAT_INTERVAL_S * (1 if number else random.random()))
                 if not decode_response(await servers.heartbeat(heartbeat), protocol.HeartbeatResponse).index:
                     raise BenchmarkError(f"the agent {name} was marked as failed")
 

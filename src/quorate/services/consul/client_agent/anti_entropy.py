@@ -153,8 +153,10 @@ class AntiEntropy(Component):
                 self.problem, self._index = error.message, 0  # The next confirmed heartbeat starts a pass.
                 if isinstance(error, ServerError):
                     self._is_connected, interval_s = False, RETRY_INTERVAL_S
-            # The jitter spreads out the agents after an outage.
-            await asyncio.sleep(interval_s * self.backend.group.random.randrange(90, 101) / 100)
+                interval_s *= self.backend.group.random.randrange(90, 101) / 100
+            # A success adds no jitter. The agents that a server has confirmed in one tick then return together, which
+            # costs it less than waking up for each.
+            await asyncio.sleep(interval_s)
 
     async def _send_heartbeat(self) -> None:
         identity = protocol.identity_of(self._state.node).encode()
