@@ -1,7 +1,8 @@
-"""The lowest layer: four independent packages that every other package may import.
+"""The lowest layer: independent parts that every other package may import.
 
 - `runtime` has format versions, scheduling, memory limits and logging.
 - `security` has certificates and the identities of clients.
 - `serialization` encodes the values of user-defined classes.
+- `cron` computes the times of cron schedules.
 - `compilation` builds and loads the optional mypyc extensions.
 """
