@@ -551,6 +551,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.ReplicaReport(1, "s2", membership.Configuration(3, {4: "s5"}), True, 6, 7, 8, 9, 10),
     objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4, min_revision=5),
     objects_recovery.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),)),
+    routing_messages.PollWrites(7),
+    routing_messages.PolledWrites(9, (b"order\0a",)),
     routing_messages.ReconcileSlots(objects_commands.Reconcile(1)),
     routing_messages.ReconcileOutcome(
         slots=((1, 2),), ownership_version=3, lost_slots=((4, 5),), in_doubt_count=6, first_index=7

@@ -172,7 +172,7 @@ def test_snapshots_alarms_users_and_roles_are_always_logged() -> None:
 
 def test_unauthorized_objects_request_is_always_logged() -> None:
     sink = RecordingAuditSink(reads=False, writes=False)
-    no_frontend: Any = SimpleNamespace(locator=None, task_manager=None, settings=ObjectsConfig())
+    no_frontend: Any = SimpleNamespace(locator=None, task_manager=None, watches=None, settings=ObjectsConfig())
 
     async def scenario() -> None:
         listener = HttpListener(no_frontend, FrontendConfig("127.0.0.1", 0, audit=sink), lambda token: None)
@@ -197,7 +197,9 @@ def test_objects_reads_and_writes_are_logged_as_configured(reads: bool, writes: 
         return Problem("unavailable", "Unavailable", "the code is not loaded")
 
     async def scenario() -> None:
-        loading: Any = SimpleNamespace(catalogue=None, locator=None, task_manager=None, settings=ObjectsConfig())
+        loading: Any = SimpleNamespace(
+            catalogue=None, locator=None, task_manager=None, watches=None, settings=ObjectsConfig()
+        )
         loading.find_catalogue = find_catalogue
         listener = HttpListener(loading, FrontendConfig("127.0.0.1", 0, audit=sink), {"sesame": "ann"}.get)
         await listener.start()

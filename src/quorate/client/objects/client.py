@@ -31,10 +31,11 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from quorate.client.concurrency.portal import Portal
-from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator
+from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.objects.errors import TaskNotFound
 from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, NodePool
 from quorate.client.objects.sender import RequestSender
+from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
 from quorate.client.shared.config import (
     ClientOptions,
     restore_attributes,
@@ -139,9 +140,9 @@ class AsyncObjects:
         self._options = options
         # A token from a file may end in a newline.
         auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
-        self._sender = RequestSender(
-            NodePool(urls, tls, auth_headers), options.get("timeout", 10.0), options.get("eventual_consistency", "one")
-        )
+        self._nodes = NodePool(urls, tls, auth_headers)
+        self._timeout_s = options.get("timeout", 10.0)
+        self._sender = RequestSender(self._nodes, self._timeout_s, options.get("eventual_consistency", "one"))
         self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 
     def __getstate__(self) -> _PickledClient:
@@ -383,6 +384,36 @@ class AsyncObjects:
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
         own_key = None if idempotency_key is None else _validate_own_key(idempotency_key)
         await self._write(cls, "DELETE", path, key, b"", consistency, own_key)
+
+    def watch(self, cls: type[O], key: str) -> AsyncObjectWatch[O]:
+        """Follow an object, for example `async for order in shop.watch(Order, "1001")`.
+
+        The watch yields the current state, and then the latest committed state after each change. It may skip
+        revisions, but never goes backwards and never misses the final state. If a node fails, it continues on another.
+
+        A missing or deleted object has its defaults and revision 0, as for `get`. If a field has no default, the watch
+        waits until the object is created.
+
+        Args:
+            cls: The object's class, which must not be an `EventualObject`.
+            key: The object's key.
+
+        Returns:
+            An iterator over local copies of the object. It connects when the first one is requested.
+
+        Raises:
+            ObjectNotFound: The object was deleted, and a field has no default.
+            InvalidCommand: The key or the token is invalid, or the class cannot be read or watched.
+            Unavailable: No node could serve the watch for the client's timeout.
+        """
+        object_type = object_type_of(cls)
+        path = build_path(object_type.name, validate_key(cls, key))
+
+        def decode(state: bytes, revision: int) -> O:
+            with _report_schema_mismatch(f"{cls.__name__} {key}"):
+                return object_type.from_json(key, state, revision)
+
+        return AsyncObjectWatch(EventReceiver(self._nodes, path, self._timeout_s), decode)
 
     # --- tasks -------------------------------------------------------------------------------
 
@@ -701,6 +732,29 @@ class Objects(SyncWrapper[AsyncObjects]):
                 characters. The cluster remembers it for `objects.idempotency_retention_s`.
         """
         return KeyedRequest(self, _validate_own_key(idempotency_key))
+
+    def watch(self, cls: type[O], key: str) -> ObjectWatch[O]:
+        """Follow an object, for example `for order in shop.watch(Order, "1001")`.
+
+        The watch yields the current state, and then the latest committed state after each change. It may skip
+        revisions, but never goes backwards and never misses the final state. If a node fails, it continues on another.
+
+        A missing or deleted object has its defaults and revision 0, as for `get`. If a field has no default, the watch
+        waits until the object is created.
+
+        Args:
+            cls: The object's class, which must not be an `EventualObject`.
+            key: The object's key.
+
+        Returns:
+            An iterator over local copies of the object. It connects when the first one is requested.
+
+        Raises:
+            ObjectNotFound: The object was deleted, and a field has no default.
+            InvalidCommand: The key or the token is invalid, or the class cannot be read or watched.
+            Unavailable: No node could serve the watch for the client's timeout.
+        """
+        return wrapping(ObjectWatch[O], AsyncObjects.watch)(self, cls, key)
 
     get = blocking(AsyncObjects.get)
     list = blocking_page_iterator(AsyncObjects.pages)

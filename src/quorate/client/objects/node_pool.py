@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from typing import (
+    Any,
     Final,
     Literal,
     get_args,
@@ -57,15 +58,26 @@ class NodePool:
         """The node for eventually consistent objects, by level. Level `one` stays on a node that is cut off."""
         self.slots = SlotCache(self._node_for_url, self.auth_headers)
         self.is_closed = False
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
         return len(self._nodes)
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that holds a connection, and that `close` cancels."""
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.remove)
+        return task
 
     async def close(self) -> None:
         self.is_closed = True
         self.slots.close()
         if self._discovery_task is not None:
             self._discovery_task.cancel()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         for node in self._nodes:
             await node.close()
 

@@ -58,6 +58,16 @@ class Response(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
+class Subscription:
+    """Marks a stream that has no end of its own. It ends when the client closes its side, or stops reading."""
+
+    stall_timeout_s: float
+    """Time allowed for the client to read one chunk."""
+    stall_chunk: bytes
+    """The last chunk for a client that has exceeded that time. It has `HttpOptions.drain_timeout_s` to read it."""
+
+
+@dataclass(frozen=True, slots=True)
 class StreamingResponse:
     """An HTTP response with status 200 whose body is streamed from an async iterator.
 
@@ -72,6 +82,7 @@ class StreamingResponse:
     """Called when the response ends. If the client disconnects before the first chunk, a generator never starts and so
     cannot clean up by itself.
     """
+    subscription: Subscription | None = None
 
 
 AnyResponse: TypeAlias = Response | StreamingResponse

@@ -80,7 +80,7 @@ class HttpOptions:
     authorize_upload: Callable[[Request], Response | None] = field(default=lambda request: None, kw_only=True)
     """Called when the body of an upload first exceeds `max_body_bytes`. If it returns a response, that is sent."""
     response_headers: Callable[[Request], tuple[tuple[str, str], ...]] | None = None
-    """Returns header fields for any complete response to a request, even if the server itself rejects its body."""
+    """Returns header fields for any response to a request, even if the server itself rejects its body."""
     find_operation: Callable[[Request | None], OperationMetrics] | None = None
     """Returns the metrics in which to record a request. It gets None if the server itself rejects the request."""
 
@@ -285,6 +285,8 @@ class HttpConnection(asyncio.Protocol):
         """Whether reading from the socket is paused."""
         self._has_eof = False
         """Whether the client has finished sending."""
+        self._is_subscribed = False
+        """Whether the current response is a `Subscription`."""
         self._is_discarding = False
         """Whether the request's body was refused, and the rest of it is read only to be dropped."""
         self._held_bytes = 0
@@ -335,6 +337,9 @@ class HttpConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._has_eof = True
+        if self._is_subscribed:
+            self.abort()
+            return False
         if not self._options.allow_half_close:
             return self._transport is not None and self._server.input_scheduler.close_soon(self._transport)
         if not (self._is_busy or self.has_queued_input):
@@ -584,16 +589,29 @@ class HttpConnection(asyncio.Protocol):
                 return
             self._record(HTTPStatus.OK)
             self._replay_to_h11()
-            self._write(self._encode_head(HTTPStatus.OK, stream.content_type, stream.headers))
+            headers, self._response_headers = (*stream.headers, *self._response_headers), ()
+            subscription, timeout_s = stream.subscription, self._options.drain_timeout_s
+            if subscription is not None:
+                self._is_subscribed = True
+                headers, timeout_s = (*headers, CONNECTION_CLOSE), subscription.stall_timeout_s
+            self._write(self._encode_head(HTTPStatus.OK, stream.content_type, headers))
             if self._wants_body():
                 async for chunk in stream.chunks:
                     self.check_authorization()
                     if chunk:
                         self._write(self._h11.send(h11.Data(data=chunk)))
-                    async with asyncio.timeout(self._options.drain_timeout_s):
-                        # Yield even if the client reads quickly.
-                        await self._server.scheduler.turn(Priority.FOREGROUND, self._server, work=50)
-                        await self._drained.wait()
+                    del chunk  # The next one may take long.
+                    # Yield even if the client reads quickly.
+                    await self._server.scheduler.turn(Priority.FOREGROUND, self._server, work=50)
+                    try:
+                        async with asyncio.timeout(timeout_s):
+                            await self._drained.wait()
+                    except TimeoutError:
+                        if subscription is None:
+                            raise
+                        _log.info("closing %s: it has not read its events for %g s", self.peer, timeout_s)
+                        self._write(self._h11.send(h11.Data(data=subscription.stall_chunk)))
+                        break
                 self._write(self._h11.send(h11.EndOfMessage()))
             self._finish_exchange()
         finally:

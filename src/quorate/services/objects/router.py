@@ -7,6 +7,8 @@ It offers four operations:
 - `list` returns a page of the keys of a class's objects, from all shards.
 - `delete` deletes an object.
 
+`ObjectsRouter.watches` follows the objects that clients watch.
+
 Requests for eventually consistent classes go to `ObjectsRouter.eventual` instead, and involve no shard's log.
 
 In production, these are called by the HTTP `Listener` and the console's data browser. The router implements
@@ -75,6 +77,7 @@ from quorate.services.objects.routing.messages import (
 )
 from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
+from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.schemas.newer_code import NewerCodeClient, NewerCodeServer
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.schemas.scan import PartScanner
@@ -130,6 +133,7 @@ class ObjectsRouter:
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
         self.lister: Final = KeyLister(self.locator, self.client)
         self.task_manager: Final = TaskManager(self.locator, self.client, self.lister)
+        self.watches: Final = WatchHub(self.locator, self.client, self._reads, config.scheduler, self._tasks)
         self.eventual: Final = Coordinator(host, config, self._worker)
         self.local_state: Final = self.eventual.table
         config.quota.measure = self._used_bytes

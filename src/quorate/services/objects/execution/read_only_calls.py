@@ -198,7 +198,7 @@ class ReadOnlyCalls:
             if not read.is_done:
                 self._send_to_worker(read, row, info, token)
         elif response.problem is not None:
-            self._respond(read, RequestResult(problem=response.problem))
+            self._respond(read, RequestResult(problem=response.problem, token=token))
         elif response.results[0].has_changed or response.results[0].tasks:
             self._respond(read, None)
         else:

@@ -2,7 +2,7 @@
 
     POST   /stock/apples/take     call a method, with named arguments in a JSON object
     POST   /place_order           run a transaction
-    GET    /stock/apples          read an object's fields
+    GET    /stock/apples          read an object's fields, or watch them with `accept: text/event-stream`
     GET    /stock                 list the objects of a class: ?after=KEY&limit=100
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
@@ -94,7 +94,9 @@ from quorate.services.objects.http.common import (
 from quorate.services.objects.http.cors import CorsPolicy, is_preflight
 from quorate.services.objects.http.eventual import EventualHost, EventualRoutes, reject_replica_count
 from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
+from quorate.services.objects.http.watches import WatchRoutes, is_watch, outage_response
 from quorate.services.objects.routing.listing import weakest_consistency
+from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.tasks.task_manager import TaskManager
 from quorate.services.web import load_page
 
@@ -128,6 +130,9 @@ class RequestExecutor(EventualHost, Protocol):
 
     @property
     def task_manager(self) -> TaskManager: ...
+
+    @property
+    def watches(self) -> WatchHub: ...
 
     def awaited_shards(self) -> Collection[ShardId]: ...
 
@@ -186,6 +191,7 @@ class HttpListener:
         self._locator = executor.locator
         self._eventual = EventualRoutes(executor)
         self._tasks = TaskRoutes(executor.task_manager)
+        self._watches = WatchRoutes(executor.watches, config)
         self._authenticate = authenticate
         self._config = config
         self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
@@ -224,6 +230,7 @@ class HttpListener:
         await self._server.listener.start_serving()
 
     async def stop(self) -> None:
+        self._watches.stop()
         await self._server.stop(DRAIN_TIMEOUT_S)
 
     @property
@@ -301,6 +308,8 @@ class HttpListener:
 
     async def _handle_with_other_catalogue(self, request: Request, name: str) -> AnyResponse:
         found = await self._executor.find_catalogue(name)
+        if isinstance(found, Problem) and found.code == "unavailable" and is_watch(request):
+            return outage_response(found)
         response = problem_response(found) if isinstance(found, Problem) else self._handle_request(request, found)
         return await response if isinstance(response, Awaitable) else response
 
@@ -452,6 +461,9 @@ class HttpListener:
             target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             _check_allowed(catalogue, target.type_name, "read")
             read_query(request)
+            if is_watch(request):
+                _check_watchable(catalogue, target.type_name, options)
+                return self._watches.watch(target, request)
             if target.type_name in catalogue.eventual:
                 return self._eventual.call(target, READ_FIELDS, options)
             read_options = _parse_read_options(target.type_name, options)
@@ -459,6 +471,8 @@ class HttpListener:
         if len(parts) == 1:
             _parse_target(catalogue := self._require_catalogue(found, parts[0]), [*parts, "-"])
             _check_allowed(catalogue, parts[0], "list")
+            if is_watch(request):
+                raise RequestError("invalid", f"a list cannot be watched: watch one object, at /{parts[0]}/KEY")
             query = ListQuery(parts[0], request)
             if query.type_name in catalogue.eventual:
                 return self._eventual.list(query, options)
@@ -629,6 +643,17 @@ def _check_allowed(catalogue: Catalogue, type_name: str, operation: str) -> None
         raise RequestError(
             "forbidden", f"the class {type_name} does not allow callers to {operation} objects: use its methods"
         )
+
+
+def _check_watchable(catalogue: Catalogue, type_name: str, options: CallOptions) -> None:
+    """Raise `RequestError` unless the class has revisions. A watch's strong reads satisfy every valid level."""
+    if type_name in catalogue.eventual:
+        raise RequestError(
+            "invalid",
+            f"{type_name} is eventually consistent, so it has no latest state to watch: read it periodically, or make "
+            "it a quorate.Object",
+        )
+    _parse_read_options(type_name, options)
 
 
 def _parse_target(catalogue: Catalogue, parts: list[str]) -> ObjectName:

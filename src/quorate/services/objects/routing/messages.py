@@ -221,6 +221,21 @@ class ScannedParts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     slots: tuple[tuple[int, int], ...]
 
 
+class PollWrites(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
+    """Requests the keys that a shard has written after a revision, from any replica. The response is `PolledWrites`."""
+
+    revision: int | None
+    """The revision of the previous response, if there was one."""
+
+
+class PolledWrites(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
+    """The row keys of the objects that may have changed up to a revision of the shard."""
+
+    revision: int
+    keys: tuple[bytes, ...] | None
+    """None if any object may have changed or left the shard."""
+
+
 class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """Requests that an object's leader run and prepare a scheduled call. The response is a `TaskOutcome`."""
 
@@ -366,6 +381,7 @@ RequestBody: TypeAlias = (
     | FindTask
     | OfferSlots
     | ReconcileSlots
+    | PollWrites
 )
 ResponseBody: TypeAlias = (
     ObjectRows
@@ -378,6 +394,7 @@ ResponseBody: TypeAlias = (
     | TaskOutcome
     | OfferOutcome
     | ReconcileOutcome
+    | PolledWrites
 )
 
 

@@ -19,7 +19,13 @@ from quorate.consensus.api.replica import NodeId
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.routing.locator import ShardLocator
-from quorate.services.objects.routing.messages import PeerMessenger, RequestBody, ShardRequest, ShardResponse
+from quorate.services.objects.routing.messages import (
+    PeerMessenger,
+    PollWrites,
+    RequestBody,
+    ShardRequest,
+    ShardResponse,
+)
 from quorate.services.sharded import RouterHost
 
 RESEND_INTERVAL_S: Final = 0.5
@@ -46,10 +52,12 @@ class RequestLost(Exception):
 class _PendingRequest:
     """A request to a shard whose caller is waiting for the response."""
 
-    __slots__ = ("node", "response", "shard", "waiter")
+    __slots__ = ("is_poll", "node", "response", "shard", "waiter")
 
     def __init__(self, shard: ShardId) -> None:
         self.shard = shard
+        self.is_poll = False
+        """Whether this is the long poll of watches, which is pending even while the node is idle and healthy."""
         self.node: NodeId | None = None
         """The node to which the request was last sent."""
         self.response: ShardResponse | None = None
@@ -146,6 +154,7 @@ class ShardClient:
             ShardGone: The shard was dropped.
         """
         call_id, pending = self._add_pending(shard_id)
+        pending.is_poll = isinstance(request, PollWrites)
         try:
             while is_wanted():
                 self._check_exists(shard_id)
@@ -193,10 +202,10 @@ class ShardClient:
         return pending.response
 
     def pending_count(self) -> int:
-        return len(self._pending)
+        return len(self.awaited_shards())
 
     def awaited_shards(self) -> list[ShardId]:
-        return [pending.shard for pending in self._pending.values()]
+        return [pending.shard for pending in self._pending.values() if not pending.is_poll]
 
     def stop(self) -> None:
         self._tasks.cancel()

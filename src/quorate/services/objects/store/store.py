@@ -69,6 +69,7 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.ownership import Ownership, SlotState
+from quorate.services.objects.store.recent_writes import RecentWrites
 from quorate.services.objects.store.recovery import RecoveryState, subtract_slots
 from quorate.services.objects.store.result_cache import EvictedRanges, ResultCache
 from quorate.services.objects.store.slot_moves import is_valid
@@ -173,6 +174,7 @@ class ObjectsStore:
         self.fence = SchemaFence()
         self._fenced_parts: frozenset[SchemaPart] = frozenset()
         self.locks: Final = LockTable()
+        self.recent_writes: Final = RecentWrites()
         self.prepared = PreparedTransactions(self.locks, Table())
         self.decisions = Decisions()
         self._decode = msgspec.msgpack.Decoder(Command).decode
@@ -322,6 +324,8 @@ class ObjectsStore:
             elif objects.get(key) is not None:
                 objects.delete(key)
         self.results.add(commit.results, revision, self.time_ms)
+        if self.recent_writes.is_recording and commit.writes:
+            self.recent_writes.add(revision, [write[0] for write in commit.writes])
         for task_id in commit.completed_tasks:
             self.tasks.remove(task_id.encode())
         budget = SWEEP_BATCH_SIZE
@@ -488,6 +492,7 @@ class ObjectsStore:
             return Aborted(AbortReason.LOCKED)
         self.ownership.release(move)
         self.revision += 1
+        self.recent_writes.reset()  # Watches must follow their objects to the target.
         return self.revision
 
     def source_state(self) -> SourceState:
@@ -549,6 +554,7 @@ class ObjectsStore:
             suspended_release=released,
         )
         self.ownership = Ownership((), self.ownership.version)
+        self.recent_writes.reset()
 
     def held_slots(self) -> SlotSpans:
         """Return the slots that the store owns, or owned before it was suspended."""
@@ -579,6 +585,7 @@ class ObjectsStore:
         self.ownership = Ownership(owned, max(self.ownership.version, command.map_version), to_purge)
         self._purge_foreign_rows(subtract_slots([(0, SLOT_COUNT)], [*slots, *frozen]))
         self.revision = max(self.revision, command.min_revision) + 1
+        self.recent_writes.reset()
         return self.revision
 
     def _purge_foreign_rows(self, spans: SlotSpans) -> None:
@@ -691,6 +698,7 @@ class ObjectsStore:
         self.clock_ms = header.clock_ms
         self.outbound_paused, self.outbound_resumed = header.outbound_paused, header.outbound_resumed
         self.revision, self.time_ms = header.revision, header.time_ms
+        self.recent_writes.reset()  # The snapshot does not say which objects have changed.
 
     def prepare_restore(self, revision_bump: int) -> None:
         """Pause outbound requests and, unless `revision_bump` is 0, give every object a new revision.

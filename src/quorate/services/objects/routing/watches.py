@@ -1,0 +1,197 @@
+"""Follows the objects that one node's clients watch, wherever their shards are.
+
+Every state that a watcher receives comes from an ordinary strong read. The reads of one object run one after another,
+and a watcher gets only the results of reads that began after it joined. So a watch never goes backwards, even if it
+continues on another node. All watchers of an object share these reads.
+
+To learn when to read again, the node long-polls each watched shard for the keys that were written since its last poll.
+Idle watches thus cost one poll per shard, and replicas keep no state about them. Whenever the keys are not known, the
+node reads all watched objects of the shard again: after a snapshot installation, a slot move, a recovery, or a poll
+without a response. A replica responds only after a read index, so a node that is cut off cannot mistake that for an
+idle shard. Its reads then fail too, which ends the watches with an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Final
+
+from quorate.common.runtime.scheduler import Priority, Scheduler
+from quorate.common.runtime.steps import Steps
+from quorate.errors import ObjectNotFound
+from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.result import STRONG_READ, RequestResult, await_result
+from quorate.services.objects.routing.locator import LocalShard, ShardLocator
+from quorate.services.objects.routing.messages import PolledWrites, PollWrites
+from quorate.services.objects.routing.reads import ReadRouter
+from quorate.services.objects.routing.shard_client import RESEND_INTERVAL_S, ShardClient, ShardGone
+from quorate.services.objects.store.commands import object_key
+
+POLL_HOLD_S: Final = 0.8 * RESEND_INTERVAL_S
+"""How long a replica waits for a write. It responds before the poll would be sent to the next replica."""
+POLL_TIMEOUT_S: Final = 2.0
+POLL_PAUSE_S: Final = 0.025
+"""The pause between two polls, which limits how often a frequently written object is read and sent."""
+READ_TIMEOUT_S: Final = 3.0
+WAKE_WORK: Final = 100
+"""The scheduler is charged this much for each task that is woken to read or to send a state."""
+
+
+def is_failure(result: RequestResult) -> bool:
+    """Return whether a result ends a watch. The absence of an object is one of its states."""
+    return result.problem is not None and result.problem.name != ObjectNotFound.__name__
+
+
+class Watcher:
+    """One client's watch. It holds only the latest result, so a slow client skips states."""
+
+    def __init__(self) -> None:
+        self._revision: int | None = None
+        self._unread: RequestResult | None = None
+        self._has_unread: Final = asyncio.Event()
+        self._has_failed = False
+
+    def deliver(self, result: RequestResult) -> None:
+        if not self._has_failed and (is_failure(result) or result.revision != self._revision):
+            self._revision, self._unread, self._has_failed = result.revision, result, is_failure(result)
+            self._has_unread.set()
+
+    async def next(self, timeout_s: float | None) -> RequestResult | None:
+        """Return the next result, or None if there is none in time. No result follows one that `is_failure`."""
+        await _wait(self._has_unread, timeout_s)
+        self._has_unread.clear()
+        result, self._unread = self._unread, None
+        return result
+
+
+class _WatchedObject:
+    """An object that has watchers on this node."""
+
+    def __init__(self, target: ObjectName) -> None:
+        self.target: Final = target
+        self.key: Final = object_key(target)
+        self.watchers: Final[dict[Watcher, None]] = {}
+        self.needs_read: Final = asyncio.Event()
+
+
+class WatchHub:
+    """Delivers the states of objects to one node's watchers, and responds to the polls of all nodes."""
+
+    def __init__(
+        self,
+        locator: ShardLocator,
+        client: ShardClient,
+        reads: ReadRouter,
+        scheduler: Scheduler,
+        tasks: BackgroundTasks,
+    ) -> None:
+        self._locator: Final = locator
+        self._client: Final = client
+        self._reads: Final = reads
+        self._scheduler: Final = scheduler
+        self._tasks: Final = tasks
+        self._objects: Final[dict[ObjectName, _WatchedObject]] = {}
+        self._polled: Final[dict[ShardId, dict[bytes, _WatchedObject]]] = {}
+        """The watched objects of each shard that is being polled, by row key."""
+        self.watcher_count = 0
+        client.register(PollWrites, self._serve, needs_leader=False)
+
+    @contextlib.contextmanager
+    def watch(self, target: ObjectName) -> Iterator[Watcher]:
+        """Watch an object for the duration of a block. The first result is its current state."""
+        watched = self._objects.get(target)
+        if watched is None:
+            watched = self._objects[target] = _WatchedObject(target)
+            self._tasks.spawn(self._follow(watched))
+        watcher = Watcher()
+        watched.watchers[watcher] = None
+        watched.needs_read.set()
+        self.watcher_count += 1
+        try:
+            yield watcher
+        finally:
+            self.watcher_count -= 1
+            del watched.watchers[watcher]
+            if not watched.watchers:
+                watched.needs_read.set()  # Lets `_follow` end.
+
+    async def _follow(self, watched: _WatchedObject) -> None:
+        shard = self._locator.owner(key_slot(watched.target.key))
+        while watched.watchers:
+            if shard not in self._polled:
+                self._polled[shard] = {}
+                self._tasks.spawn(self._poll(shard))
+            # This precedes the read, so that the polls report every write that the read does not see.
+            self._polled[shard][watched.key] = watched
+            watched.needs_read.clear()
+            owner = await self._read(watched)
+            if owner is None or owner == shard:
+                await watched.needs_read.wait()
+            del self._polled[shard][watched.key]
+            shard = shard if owner is None else owner
+        del self._objects[watched.target]
+
+    async def _read(self, watched: _WatchedObject) -> ShardId | None:
+        """Deliver the object's current state. Return the shard that has served it, or None after a failure."""
+        watchers = [*watched.watchers]  # A watcher that joins later may have seen a newer state on another node.
+        read = partial(self._reads.submit, watched.target, Call("", b"{}"), STRONG_READ, READ_TIMEOUT_S)
+        result = await await_result(read)
+        assert result is not None, "reading the fields has no effects"
+        await self._wake(partial(watcher.deliver, result) for watcher in watchers)
+        return None if is_failure(result) else result.token.indexes[0][0]
+
+    async def _poll(self, shard: ShardId) -> None:
+        objects = self._polled[shard]
+        revision: int | None = None
+        while objects:
+            try:
+                async with asyncio.timeout(POLL_TIMEOUT_S):
+                    polled: PolledWrites = await self._client.request_any(shard, PollWrites(revision))
+                revision, keys = polled.revision, polled.keys
+            except (TimeoutError, ShardGone):
+                keys = None
+            changed = [*objects.values()] if keys is None else [objects[key] for key in keys if key in objects]
+            if changed:
+                await self._wake(watched.needs_read.set for watched in changed)
+            await asyncio.sleep(POLL_PAUSE_S)
+        del self._polled[shard]
+
+    async def _wake(self, callbacks: Iterable[Callable[[], None]]) -> None:
+        def steps() -> Steps[None]:
+            for callback in callbacks:
+                callback()
+                yield WAKE_WORK
+
+        await self._scheduler.run(steps(), Priority.FOREGROUND, self)
+
+    async def _serve(self, shard: LocalShard, request: PollWrites) -> PolledWrites | None:
+        if self._locator.is_sharded and not shard.has_caught_up:
+            return None
+        store, writes = shard.store, shard.store.recent_writes
+        if writes.keys_after(request.revision, store.revision) == []:
+            was_written = asyncio.Event()
+            writes.listeners[was_written.set] = None
+            try:
+                await _wait(was_written, POLL_HOLD_S)
+            finally:
+                del writes.listeners[was_written.set]
+        if await shard.read_gate.wait(STRONG_READ) is None:
+            return None
+        keys = writes.keys_after(request.revision, store.revision)
+        if keys is None:
+            return PolledWrites(store.revision, None)
+        # The transaction that holds a lock may have committed on another shard. A read waits for its outcome, or fails.
+        keys += store.locks.write_locked_keys(b"", b"\xff")
+        return PolledWrites(store.revision, tuple(dict.fromkeys(keys)))
+
+
+async def _wait(event: asyncio.Event, timeout_s: float | None) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
