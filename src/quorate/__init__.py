@@ -49,12 +49,13 @@ if TYPE_CHECKING:
         StateMachineFailed,
         Unavailable,
     )
+    from quorate.objects.model.activity import activity, current_activity
     from quorate.objects.model.clock import now
     from quorate.objects.model.eventual_object import EventualObject
     from quorate.objects.model.object import Object
     from quorate.objects.model.outbound import Secret
     from quorate.objects.model.transaction import Transaction, transaction
-    from quorate.objects.protocol.task_info import TaskInfo
+    from quorate.objects.protocol.task_info import TaskFailure, TaskInfo
     from quorate.statemachine.base import StateMachine, command
     from quorate.statemachine.embedded import embedded_cluster
     from quorate.statemachine.replicated import AsyncReplicated
@@ -99,9 +100,12 @@ _MODULE_BY_NAME = MappingProxyType(
         "Secret": "quorate.objects.model.outbound",
         "Server": "quorate.testing.server",
         "StateMachine": "quorate.statemachine.base",
+        "TaskFailure": "quorate.objects.protocol.task_info",
         "TaskInfo": "quorate.objects.protocol.task_info",
         "Transaction": "quorate.objects.model.transaction",
+        "activity": "quorate.objects.model.activity",
         "command": "quorate.statemachine.base",
+        "current_activity": "quorate.objects.model.activity",
         "embedded_cluster": "quorate.statemachine.embedded",
         "now": "quorate.objects.model.clock",
         "transaction": "quorate.objects.model.transaction",
@@ -150,10 +154,13 @@ __all__ = [
     "SessionLost",
     "StateMachine",
     "StateMachineFailed",
+    "TaskFailure",
     "TaskInfo",
     "Transaction",
     "Unavailable",
+    "activity",
     "command",
+    "current_activity",
     "embedded_cluster",
     "now",
     "transaction",

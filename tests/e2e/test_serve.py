@@ -25,7 +25,8 @@ import pytest
 
 import quorate
 from quorate.common.security.ca import CertificateAuthority
-from quorate.objects.worker.outbound import MAX_POSTS_PER_HOST, POST_TIMEOUT_S
+from quorate.objects.protocol.messages import POST_TIMEOUT_S
+from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 from tests.support.e2e.cluster import PortReservation, eventually
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.up_command import NODES, UpCommand

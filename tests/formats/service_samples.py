@@ -47,6 +47,7 @@ from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import (
     Adopt,
     Attempt,
+    AttemptFailure,
     CachedResult,
     CancelTask,
     Command,
@@ -64,7 +65,6 @@ from quorate.services.objects.store.commands import (
     SourceState,
     Sweep,
     Task,
-    TaskFailure,
     commit_id,
     make_result_key,
     object_key,
@@ -341,9 +341,9 @@ def objects_commands(version: int) -> list[bytes]:
     ]
     first_id = f"{NOW_MS}-00000001.1"
     commands += [
-        Postpone(first_id, NOW_MS, failure=TaskFailure("status 401", NOW_MS, is_permanent=True)),
+        Postpone(first_id, NOW_MS, failure=AttemptFailure("status 401", NOW_MS, is_permanent=True)),
         RetryTask(first_id),
-        Postpone(first_id, NOW_MS, failure=TaskFailure("status 403", NOW_MS, is_permanent=True)),
+        Postpone(first_id, NOW_MS, failure=AttemptFailure("status 403", NOW_MS, is_permanent=True)),
         CancelTask(f"{NOW_MS}-00000001.0"),
     ]
     return [msgspec.msgpack.encode(command) for command in commands]

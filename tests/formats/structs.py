@@ -413,7 +413,10 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     objects_messages.CancelWork(work_id=1),
     objects_messages.OutboundRequest(work_id=1, url="s2", body=b"b3", headers=(("s4", "s5"),)),
-    objects_messages.OutboundResult(work_id=1, status=2),
+    objects_messages.RunActivity(1, "s2", b"b3", 4, "s5", 6, 7.5, True),
+    objects_messages.ActivityResult(work_id=1, value=b"b2", outcome_unknown=True),
+    objects_messages.ActivityOptions(attempts=1, timeout_s=2.5, concurrency=3),
+    objects_messages.Callback(path="s1", parameter="s2", schema=3),
     objects_messages.Catalogue(
         digest="s1", type_names=("s2",), transactions=("s3",), openapi=b"b4", disabled=(("s5", "s6"),)
     ),
@@ -730,9 +733,10 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         deleted=(b"b18",),
     ),
     objects_commands.Postpone(task_id="s1", due_ms=2),
-    objects_commands.TaskFailure(error="s1", time_ms=2, is_permanent=True),
+    objects_commands.StartAttempt(task_id="s1", revision=2, attempt_id=3, due_ms=4, slot=5),
+    objects_commands.AttemptFailure(error="s1", time_ms=2, is_permanent=True),
     objects_commands.StoredTask(
-        objects_messages.TaskSpec(due_ms=1, url="s2", body=b"b3"), failure=objects_commands.TaskFailure("s4", 5)
+        objects_messages.TaskSpec(due_ms=1, url="s2", body=b"b3"), failure=objects_commands.AttemptFailure("s4", 5)
     ),
     objects_commands.RetryTask(task_id="s1"),
     objects_commands.CancelTask(task_id="s1"),

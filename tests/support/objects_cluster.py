@@ -19,6 +19,7 @@ from quorate.lab.simulation.workloads.objects.worker_process import (
 )
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName, OutboundRequest
+from quorate.objects.worker.outbound import OutboundResponse
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
@@ -137,10 +138,10 @@ class Cluster:
     def boot(self, node: int) -> None:
         self.nodes.start(node)
 
-    async def _post(self, request: OutboundRequest) -> int:
+    async def _post(self, request: OutboundRequest) -> OutboundResponse:
         self.requests.append(request)
         status = self.statuses.pop(0)
-        return await asyncio.Future[int]() if status is None else status
+        return await asyncio.Future[OutboundResponse]() if status is None else OutboundResponse(status)
 
     def frontend(self, node: int) -> ObjectsRouter:
         router = self.nodes.nodes[node].routers()[0].router

@@ -5,15 +5,15 @@ Arguments and bodies are decoded from the JSON that would be committed, so a tes
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 from urllib.parse import unquote
 
-from quorate.objects.model.base import CALLER, PendingTask, is_transaction
+from quorate.objects.model.base import CALLER, PendingTask
+from quorate.objects.model.deferred_calls import bind_arguments
 from quorate.objects.model.object import Object
 from quorate.objects.model.outbound import decode_headers
 from quorate.objects.model.reflection import RemoteFunction
@@ -38,7 +38,7 @@ def as_caller(name: str | None) -> Iterator[None]:
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class ScheduledTask:
-    """One use of `later`: a call, a transaction, an HTTP request or a cancellation.
+    """One use of `later`: a call, a transaction, an activity, an HTTP request or a cancellation.
 
     Attributes that do not apply keep their defaults, so a test can compare a task with one that it constructs.
     """
@@ -48,7 +48,7 @@ class ScheduledTask:
     name: str = ""
     """The name that was passed to `later`."""
     method: Callable[..., Any] | None = None
-    """The method or transaction to run, such as `Stock.add`."""
+    """The method, transaction or activity to run, such as `Stock.add`."""
     key: str = ""
     """The key of the object whose method is called."""
     arguments: dict[str, Any] = field(default_factory=dict)
@@ -59,6 +59,14 @@ class ScheduledTask:
     """The decoded JSON body of an HTTP request."""
     headers: dict[str, Any] = field(default_factory=dict)
     """The headers that were passed to `post`."""
+    cron: str = ""
+    """The cron expression that was passed to `later`."""
+    timezone: str = "UTC"
+    """The time zone of `cron`."""
+    on_result: Callable[..., Any] | None = None
+    """The first callback that was passed to `then`."""
+    on_error: Callable[..., Any] | None = None
+    """The failure callback that was passed to `then`."""
     cancel: bool = False
     """Whether this entry cancels the pending task that has the same name."""
 
@@ -66,7 +74,7 @@ class ScheduledTask:
         default = ScheduledTask()
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         shown = [
-            f"{name}={value.__qualname__ if name == 'method' else repr(value)}"
+            f"{name}={value.__qualname__ if callable(value) else repr(value)}"
             for name, value in values.items()
             if value != getattr(default, name)
         ]
@@ -89,21 +97,30 @@ def scheduled_tasks(instance: Object) -> list[ScheduledTask]:
         assert scheduled_tasks(cart) == [ScheduledTask(delay=3600, name="expiry", method=Cart.clear, key="ann")]
         ```
     """
-    return [_describe(task) for task in instance._quorate_tasks]
+    return [_describe(type(instance), task) for task in instance._quorate_tasks]
 
 
-def _describe(task: PendingTask) -> ScheduledTask:
+def _describe(cls: type[Object], task: PendingTask) -> ScheduledTask:
     spec, function = task.spec, task.function
     if not spec.url:
         return ScheduledTask(name=spec.name, cancel=True)
+    on_result, on_error = [
+        None if callback is None else getattr(cls, unquote(callback.path.rpartition("/")[2]))
+        for callback in (spec.on_result, spec.on_error)
+    ]
+    common = ScheduledTask(
+        delay=task.delay_s,
+        name=spec.name,
+        cron=spec.cron,
+        timezone=spec.timezone or "UTC",
+        on_result=on_result,
+        on_error=on_error,
+    )
     if function is None:
         body = json.loads(spec.body) if spec.body else None
-        return ScheduledTask(
-            delay=task.delay_s, name=spec.name, url=spec.url, body=body, headers=decode_headers(spec.headers)
-        )
-    key = "" if is_transaction(function) else unquote(spec.url.split("/")[2])
-    arguments = _decode_arguments(function, spec.body)
-    return ScheduledTask(delay=task.delay_s, name=spec.name, method=function, key=key, arguments=arguments)
+        return replace(common, url=spec.url, body=body, headers=decode_headers(spec.headers))
+    key = "" if (target := spec.owner(None)) is None else target.key
+    return replace(common, method=function, key=key, arguments=_decode_arguments(function, spec.body))
 
 
 def _decode_arguments(function: Callable[..., Any], encoded: bytes) -> dict[str, Any]:
@@ -112,5 +129,5 @@ def _decode_arguments(function: Callable[..., Any], encoded: bytes) -> dict[str,
         args, kwargs = remote.decode_arguments(encoded)
     except ValueError as error:
         raise TypeError(f"the task that calls {function.__qualname__} has invalid arguments: {error}") from error
-    values = inspect.signature(function).bind(None, *args, **kwargs).arguments
+    values = bind_arguments(function, args, kwargs)
     return {name: values[name] for name in json.loads(encoded)}

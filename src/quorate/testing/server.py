@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -86,6 +86,7 @@ class Server:
         consul_port: int = 0,
         dns_port: int = 0,
         objects: Sequence[object] = (),
+        activities: Mapping[Callable[..., Any], Callable[..., Any]] | None = None,
         capture_outbound: bool = True,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
@@ -100,13 +101,14 @@ class Server:
             dns_port: Port for DNS queries about Consul services. 0 picks a free port.
             objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
                 method that never returns blocks the server.
+            activities: Functions to run in place of activities, such as `{charge: fake}`. See `replace_activity`.
             capture_outbound: Whether the HTTP requests that objects schedule are recorded in `outbound` instead of
                 being sent.
             settings: Values for the `[etcd]`, `[zookeeper]`, `[consul]`, `[objects]` and `[outbound]` by name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
         Raises:
-            ValueError: A setting is invalid.
+            ValueError: A setting is invalid, or an activity to replace is not served.
         """
         self._settings = _read_settings(settings or {})
         self._code = UserCode(objects) if objects else None
@@ -122,6 +124,9 @@ class Server:
         self._node: Node | None = None
         self._start_task: asyncio.Task[Any] | None = None
         self._close_task: asyncio.Task[None] | None = None
+        self._replaced_activities: dict[Callable[..., Any], Callable[..., Any]] = {}
+        for activity, replacement in (activities or {}).items():
+            self.replace_activity(activity, replacement)
 
     @property
     def address(self) -> str:
@@ -178,6 +183,29 @@ class Server:
         if self._outbound is None:
             raise RuntimeError("the server sends its requests, because it was created with capture_outbound=False")
         return self._outbound
+
+    def replace_activity(self, activity: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+        """Run another function in place of an activity from now on, with the activity's attempts and timeout.
+
+        Args:
+            activity: A function decorated with `@quorate.activity`.
+            replacement: A blocking or async function, or a mock. It runs in another thread.
+
+        Raises:
+            ValueError: The server's objects do not use this activity.
+            TypeError: The replacement is not callable.
+
+        Example:
+            ```python
+            server.replace_activity(charge, lambda order, cents: "receipt-1")
+            ```
+        """
+        served = {} if self._code is None else self._code.activities
+        if activity not in [each.run for each in served.values()]:
+            raise ValueError(f"{activity!r} is not an activity of this server; it has: {', '.join(served) or 'none'}")
+        if not callable(replacement):
+            raise TypeError(f"the replacement of {activity.__name__} must be a function, not {replacement!r}")
+        self._replaced_activities[activity] = replacement
 
     def start(self) -> None:
         """Start the server and wait until it serves clients. After `stop`, it restarts with the same data and ports.
@@ -244,7 +272,7 @@ class Server:
         - The leases of `quorate.Client`, which hold its locks, and leases that another etcd client has renewed on a
           stream that is still open. End them with `expire_sessions`.
         - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
-        - Request timeouts, `time.time` and `datetime.now`.
+        - The timeouts of requests and activities, `time.time` and `datetime.now`.
         - Delayed jobs and rate limiters, which use the client's `wall_clock` option.
 
         Args:
@@ -341,7 +369,9 @@ class Server:
         code = self._code
         if code is None:
             return []
-        environment = replace(real_environment(), now_ms=self._clock.now_ms)
+        environment = replace(
+            real_environment(), now_ms=self._clock.now_ms, replaced_activities=self._replaced_activities
+        )
         if self._outbound is not None:
             environment = replace(environment, post=self._outbound._capture)
         settings = self._settings.service_configs["objects"]

@@ -25,6 +25,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.schema_parts import SchemaPart, state_part
 from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
+from quorate.objects.worker.outbound import OutboundResponse
 
 _IMPORTS = """
 import dataclasses, datetime, enum, msgspec, pydantic, quorate, uuid
@@ -50,8 +51,8 @@ def refusal(*sources: str) -> str:
     return "".join(change.message for change in incompatible_changes(earlier, new))
 
 
-async def _post(request: OutboundRequest) -> int:
-    return 204
+async def _post(request: OutboundRequest) -> OutboundResponse:
+    return OutboundResponse(204)
 
 
 class Releases:

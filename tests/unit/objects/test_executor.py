@@ -20,6 +20,7 @@ import quorate
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import (
+    ActivityResult,
     BatchResult,
     Call,
     CallBatch,
@@ -29,7 +30,6 @@ from quorate.objects.protocol.messages import (
     ObjectName,
     ObjectState,
     OutboundRequest,
-    OutboundResult,
     ReadObject,
     RunTransaction,
     TaskSpec,
@@ -38,6 +38,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.inline import InlineWorker
+from quorate.objects.worker.outbound import OutboundResponse
 from tests.support.interpreters import simulate_untested_interpreter
 from tests.support.paths import ROOT
 
@@ -174,9 +175,9 @@ class FakeNode:
         self._cache_tags: dict[ObjectName, int] = {}
         self.worker = InlineWorker(code, WorkerEnvironment(lambda: 1_000_000, Random(1).getrandbits, self._post))
 
-    async def _post(self, outbound: OutboundRequest) -> int:
+    async def _post(self, outbound: OutboundRequest) -> OutboundResponse:
         self.posted.append(outbound)
-        return 204
+        return OutboundResponse(204)
 
     async def request(self, message: ToWorker) -> Any:
         self.worker.send(message)
@@ -412,7 +413,7 @@ def test_later_schedules_and_cancels_tasks(shop: UserCode) -> None:
         beep = (await node.call(ObjectName("alarm", "1"), call("beep"))).results[0]
         assert beep.tasks[0].body == b"", "a request without a body must not send JSON null"
         sent = await node.request(OutboundRequest(5, quiet.tasks[1].url, quiet.tasks[1].body))
-        assert (sent, [outbound.work_id for outbound in node.posted]) == (OutboundResult(5, 204), [5])
+        assert (sent, [outbound.work_id for outbound in node.posted]) == (ActivityResult(5), [5])
 
     run_scenario(scenario, UserCode([Alarm]))
 
@@ -487,7 +488,7 @@ def test_transaction_resubmitted_right_after_cancellation_is_executed() -> None:
 
 
 def test_outbound_request_that_cannot_be_sent_reports_status_zero() -> None:
-    async def fail(outbound: OutboundRequest) -> int:
+    async def fail(outbound: OutboundRequest) -> OutboundResponse:
         raise RuntimeError("can't start new thread")
 
     async def scenario(node: FakeNode) -> None:
@@ -496,7 +497,7 @@ def test_outbound_request_that_cannot_be_sent_reports_status_zero() -> None:
         assert isinstance(await node.received.get(), Catalogue)
         assert await asyncio.wait_for(
             node.request(OutboundRequest(1, "https://example.org", b"")), 1
-        ) == OutboundResult(1, 0)
+        ) == ActivityResult(1, 0)
 
     run_scenario(scenario, UserCode([Alarm]))
 

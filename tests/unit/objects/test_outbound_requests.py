@@ -83,7 +83,7 @@ def test_attempt_times_out_although_the_server_keeps_sending(
 
 
 async def _post(request: OutboundRequest) -> int:
-    return await real_environment().post(request)
+    return (await real_environment().post(request)).status
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_secret_is_read_for_each_attempt_and_appears_in_no_error(
         headers = encode_headers({"Authorization": Secret("key", prefix="Bearer ")})
         return send_request(
             OutboundRequest(1, f"http://127.0.0.1:{port}{path}", b"", headers, OutboundPolicy(), str(tmp_path))
-        )
+        ).status
 
     with pytest.raises(OutboundError, match="key cannot be read"):
         send()
@@ -157,7 +157,7 @@ def test_listed_name_cannot_lead_to_an_unlisted_internal_address(
             )
     assert not received
     policy = OutboundPolicy(allow_list=("*.example", "127.0.0.1"))
-    assert send_request(OutboundRequest(1, f"http://a.example:{port}/", b"", (), policy)) == 204
+    assert send_request(OutboundRequest(1, f"http://a.example:{port}/", b"", (), policy)).status == 204
     assert answers == ["127.0.0.2"], "the name is resolved only once"
 
 
@@ -174,7 +174,7 @@ def test_proxy_does_not_lead_around_the_policy(
 
     def send(url: str) -> int:
         policy = OutboundPolicy((ClusterListener(4181, ("127.0.0.1",)),), allow=(Destination("b.example", 4181),))
-        return send_request(OutboundRequest(1, url, b"", (), policy))
+        return send_request(OutboundRequest(1, url, b"", (), policy)).status
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     for scheme in ("http", "https"):

@@ -120,7 +120,7 @@ def echo(hint: Any) -> RemoteFunction:
 
 def send(hint: Any, value: Any) -> Any:
     function = echo(hint)
-    return function.decode_arguments(encode_arguments(function.run, None, (value,), {}))[0][0]
+    return function.decode_arguments(encode_arguments(function.run, (value,), {}))[0][0]
 
 
 def receive(hint: Any, value: Any) -> Any:

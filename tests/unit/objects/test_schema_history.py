@@ -21,7 +21,7 @@ from quorate.objects.protocol.messages import (
     RunTransaction,
     TransactionResult,
 )
-from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_part
+from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_parts
 from tests.support.objects.releases import Releases
 
 RECORDS = {
@@ -210,7 +210,7 @@ def test_task_needs_new_code_only_if_it_sets_an_added_parameter() -> None:
     old, new = with_task("a: int", "1"), with_task("a: int, b: int = 0", "1, self.items")
     releases = Releases(old, new, new.replace("b: int = 0", "b: int = 7"))
     task = releases.schedule(2)
-    assert task_part(task) == SchemaPart(1, "box/_echo")
+    assert task_parts(task) == [SchemaPart(1, "box/_echo")]
     assert (releases.run_task(1, task), releases.run_task(3, task)) == ({"a": 1}, {"a": 1, "b": 0})
     releases.call(2, "run", code="self.items = 5")
     task = releases.schedule(2)

@@ -9,12 +9,16 @@ import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from quorate.objects.protocol.messages import TaskSpec
 
 TRANSACTION_ATTR: Final = "_quorate_transaction"
 """The attribute that `@quorate.transaction` sets on a function."""
+
+ACTIVITY_ATTR: Final = "_quorate_activity"
+"""The attribute in which `@quorate.activity` stores a function's `ActivityOptions`."""
 
 OWNER_ATTR: Final = "_quorate_owner"
 """The attribute that records the class through which a method is accessed, such as `Stock` for `Stock.take`."""
@@ -38,10 +42,14 @@ class RevisionNotAssigned(BaseException):
 
 
 class UnsupportedOperation(TypeError):
-    """Raised when user code does something that eventually consistent objects do not support.
+    """Raised when user code does something that Quorate does not support, such as passing an unsuitable callback.
 
     Callers see the message, so it contains names from the code but no data.
     """
+
+
+class InvalidSchedule(ValueError):
+    """Raised for an invalid cron expression or time zone. Callers see the message."""
 
 
 class PendingRevision:
@@ -68,7 +76,7 @@ class PendingTask:
     delay_s: float
     spec: TaskSpec
     function: Callable[..., Any] | None = None
-    """The method or transaction to run, for `quorate.testing.scheduled_tasks`."""
+    """The method, transaction or activity to run."""
 
 
 class ObjectBase:
@@ -120,3 +128,12 @@ def take_pending_tasks(instance: ObjectBase) -> list[PendingTask]:
 
 def is_transaction(function: object) -> bool:
     return hasattr(function, TRANSACTION_ATTR)
+
+
+def is_activity(function: object) -> bool:
+    return isinstance(function, FunctionType) and hasattr(function, ACTIVITY_ATTR)
+
+
+def receiver_count(function: object) -> int:
+    """Return how many leading parameters the worker supplies: 1 for `self` or a `Transaction`, and 0 in an activity."""
+    return 0 if is_activity(function) else 1

@@ -1,4 +1,4 @@
-"""Implements `later`, which schedules durable calls and HTTP posts, and encodes calls as a URL path and JSON."""
+"""Implements `later`, which schedules durable tasks and their callbacks, and encodes calls as a URL path and JSON."""
 
 from __future__ import annotations
 
@@ -8,13 +8,24 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from types import MappingProxyType, UnionType
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Union, get_args, get_origin, overload
 from urllib.parse import quote
 
 import msgspec
 
+from quorate.common.cron import CronSchedule
 from quorate.errors import InvalidCommand
-from quorate.objects.model.base import OWNER_ATTR, PendingTask, UnsupportedOperation, is_transaction
+from quorate.objects.model.base import (
+    OWNER_ATTR,
+    InvalidSchedule,
+    ObjectBase,
+    PendingTask,
+    UnsupportedOperation,
+    is_activity,
+    is_transaction,
+    receiver_count,
+)
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import (
     check_same_classes,
@@ -24,7 +35,8 @@ from quorate.objects.model.pydantic_json import (
     has_hidden_values,
 )
 from quorate.objects.model.reflection import RemoteFunction, object_type_of
-from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, TaskSpec
+from quorate.objects.protocol.messages import ACTIVITY_SCHEME, HIDDEN_ARGUMENTS, Callback, TaskSpec
+from quorate.objects.protocol.task_info import TaskFailure
 
 P = ParamSpec("P")
 O = TypeVar("O")  # noqa: E741
@@ -78,7 +90,7 @@ def encode_call(method: Callable[..., Any], key: str, args: Any, kwargs: Any) ->
         except TypeError as error:
             raise InvalidCommand(str(error)) from error
     return build_path(object_type_of(owner).name, validate_key(owner, key), name), encode_arguments(
-        method, key, args, kwargs
+        method, args, kwargs
     )
 
 
@@ -90,20 +102,17 @@ def encode_transaction(function: Callable[..., Any], args: Any, kwargs: Any) -> 
     """
     if not is_transaction(function):
         raise InvalidCommand(f"{getattr(function, '__name__', function)!r} is not decorated with @quorate.transaction")
-    return build_path(function.__name__), encode_arguments(function, None, args, kwargs)
+    return build_path(function.__name__), encode_arguments(function, args, kwargs)
 
 
-def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kwargs: Any) -> bytes:
+def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> bytes:
     """Encode the arguments as a JSON object, keyed by parameter name.
-
-    `first_arg` is a placeholder for `self` or the `Transaction`, and is omitted from the result.
 
     Raises:
         InvalidCommand: The arguments do not match the signature, or cannot be encoded as JSON.
     """
     try:
-        bound = _cached_signature(function).bind(first_arg, *args, **kwargs).arguments
-        by_name = dict([*bound.items()][1:])
+        by_name = bind_arguments(function, args, kwargs)
         try:
             return encode_finite(by_name, None)
         except TypeError:
@@ -112,12 +121,19 @@ def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kw
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
 
+def bind_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+    """Return a caller's arguments by parameter name, without `self` or the `Transaction`. Raises `TypeError`."""
+    skipped = receiver_count(function)
+    bound = _cached_signature(function).bind(*[None] * skipped, *args, **kwargs).arguments
+    return dict([*bound.items()][skipped:])
+
+
 def _encode_with_models(function: Callable[..., Any], by_name: dict[str, Any]) -> bytes:
     """Encode arguments that contain pydantic's types, and check that each model will arrive as its own class."""
     encoded = encode_finite(by_name, encode_input)
     with suppress(msgspec.DecodeError):  # The server reports invalid arguments.
         args, kwargs = _cached_remote_function(function, function.__name__).decode_arguments(encoded)
-        check_same_classes(by_name, _cached_signature(function).bind(None, *args, **kwargs).arguments)
+        check_same_classes(by_name, bind_arguments(function, args, kwargs))
     return encoded
 
 
@@ -132,7 +148,7 @@ def _call_headers(args: Any, kwargs: Any) -> tuple[tuple[str, str], ...]:
 
 
 class TaskBuilder:
-    """Schedules or cancels a durable task: a later method call, transaction or HTTP POST.
+    """Schedules or cancels a durable task: a later method call, transaction, activity or HTTP POST.
 
     Returned by `Object.later` and `Transaction.later`.
 
@@ -158,18 +174,34 @@ class TaskBuilder:
         ```
     """
 
-    def __init__(self, tasks: list[PendingTask], delay: float | timedelta, name: str) -> None:
+    def __init__(
+        self,
+        tasks: list[PendingTask],
+        delay: float | timedelta,
+        name: str,
+        cron: str | None = None,
+        timezone: str | None = None,
+        origin: ObjectBase | None = None,
+    ) -> None:
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
         if not isinstance(delay, int | float) or not 0 <= delay < 1e10:
             raise ValueError(f"later({delay!r}): the delay must be a number of seconds, at least 0 and less than 1e10")
         if not isinstance(name, str):
             raise TypeError(f"later(name={name!r}): the name must be a string")
+        if cron is not None:
+            _check_schedule(name, cron, timezone)
+        elif timezone is not None:
+            raise InvalidSchedule("later(timezone=...) applies only to a cron expression: pass cron=... too")
         self._tasks = tasks
+        self._cron, self._timezone = (cron, timezone or "UTC") if cron else ("", "")
+        self._origin = None if origin is None else (type(origin), origin._key)
         self._delay_s = delay
         self._name = name
 
-    def call(self, method: Callable[Concatenate[O, P], Any], key: str, /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def call(
+        self, method: Callable[Concatenate[O, P], Any], key: str, /, *args: P.args, **kwargs: P.kwargs
+    ) -> TaskHandle:
         """Schedule a method call on this or another object. The call takes effect at most once, even if it is retried.
 
         Args:
@@ -193,25 +225,27 @@ class TaskBuilder:
             raise UnsupportedOperation(
                 f"{owner.__name__} is eventually consistent, so a task cannot call it: a retry would repeat the call"
             )
-        self._schedule(*encode_call(method, key, args, kwargs), _call_headers(args, kwargs), method)
+        return self._schedule(*encode_call(method, key, args, kwargs), _call_headers(args, kwargs), method)
 
+    @overload
+    def run(self, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle: ...
+
+    @overload
     def run(
-        self,
-        function: Callable[Concatenate[Any, P], Awaitable[Any]],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
-    ) -> None:
-        """Schedule a transaction. The transaction takes effect at most once, even if it is retried.
+        self, function: Callable[Concatenate[Any, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> TaskHandle: ...
+
+    def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> TaskHandle:
+        """Schedule a transaction, which takes effect at most once, or an activity, which may run several times.
 
         Args:
-            function: A function decorated with `@quorate.transaction`.
+            function: A function decorated with `@quorate.transaction` or `@quorate.activity`.
             *args: Positional arguments for the function, without the `Transaction`.
             **kwargs: Keyword arguments for the function.
 
         Raises:
-            InvalidCommand: The function is not a transaction, or the arguments do not match the signature or cannot be
-                encoded as JSON.
+            InvalidCommand: The arguments do not match the signature, or cannot be encoded as JSON.
+            TypeError: The function is neither a transaction nor an activity.
             ValueError: Too many tasks have been scheduled.
 
         Example:
@@ -219,14 +253,23 @@ class TaskBuilder:
             self.later(60).run(place_order, "ann", "apples", 3)
             ```
         """
-        self._schedule(*encode_transaction(function, args, kwargs), _call_headers(args, kwargs), function)
+        if is_activity(function):
+            url, body = ACTIVITY_SCHEME + function.__name__, encode_arguments(function, args, kwargs)
+        elif is_transaction(function):
+            url, body = encode_transaction(function, args, kwargs)
+        else:
+            name = getattr(function, "__name__", type(function).__name__)
+            raise UnsupportedOperation(f"{name} is not decorated with @quorate.transaction or @quorate.activity")
+        return self._schedule(url, body, _call_headers(args, kwargs), function)
 
-    def post(self, url: str, body: Any = None, headers: Mapping[str, str | Secret] | None = None) -> None:
+    def post(self, url: str, body: Any = None, headers: Mapping[str, str | Secret] | None = None) -> TaskHandle:
         """Schedule an HTTP POST request to an external server.
 
         The request is retried with exponential backoff for about a day if no response arrives or the status is 5xx,
         408, 425 or 429. The server may therefore receive it more than once. Every attempt has the same
         `Idempotency-Key` header, so the server can detect duplicates. Redirects are not followed.
+
+        The result, for `then`, is the response body: decoded JSON, or else text, or `None` if it is empty.
 
         Args:
             url: A URL that starts with `http://` or `https://`.
@@ -244,7 +287,7 @@ class TaskBuilder:
             ```
         """
         host_of(url)  # validates the URL
-        self._schedule(
+        return self._schedule(
             url,
             b"" if body is None else encode_finite(body, encode_result),
             encode_headers(headers or {}),
@@ -271,7 +314,7 @@ class TaskBuilder:
         body: bytes,
         headers: tuple[tuple[str, str], ...] = (),
         function: Callable[..., Any] | None = None,
-    ) -> None:
+    ) -> TaskHandle:
         if len(self._tasks) >= MAX_TASKS_PER_COMMIT:
             raise ValueError(
                 f"later: a method or transaction can schedule at most {MAX_TASKS_PER_COMMIT} tasks; let one of them "
@@ -279,8 +322,133 @@ class TaskBuilder:
             )
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raise on invalid Unicode here, so that the traceback points to the user's code
-        self._tasks.append(
-            PendingTask(
-                self._delay_s, TaskSpec(0, url, body, headers, self._name, is_timer=self._delay_s > 0), function
-            )
+        is_timer = self._delay_s > 0 or bool(self._cron)
+        spec = TaskSpec(0, url, body, headers, self._name, is_timer=is_timer, cron=self._cron, timezone=self._timezone)
+        self._tasks.append(task := PendingTask(self._delay_s, spec, function))
+        return TaskHandle(task, self._origin)
+
+
+def _check_schedule(name: str, cron: str, timezone: str | None) -> None:
+    try:
+        CronSchedule(cron, "UTC" if timezone is None else timezone)
+    except ValueError as error:
+        raise InvalidSchedule(str(error)) from None
+    if not name:
+        raise InvalidSchedule(
+            "a cron task needs a name, by which it is replaced or cancelled: later(name=..., cron=...)"
         )
+
+
+class TaskHandle:
+    """A task that was just scheduled, to which callbacks can be added. The methods of `TaskBuilder` return it."""
+
+    __slots__ = ("_origin", "_task")
+
+    def __init__(self, task: PendingTask, origin: tuple[type, str] | None) -> None:
+        self._task = task
+        self._origin = origin
+
+    def then(self, on_result: Callable[..., Any] | None = None, on_error: Callable[..., Any] | None = None) -> None:
+        """Call a method of the scheduling object when the task has finished. At most one of the two runs, once.
+
+        A callback is a task too. If it fails, or if its object was deleted, it becomes a dead letter that keeps the
+        result. A task that is cancelled or replaced has no callback.
+
+        Args:
+            on_result: A method that takes the task's result, or no argument. Make it private, so that clients cannot
+                call it.
+            on_error: A method that takes a `quorate.TaskFailure`, or no argument. It is called after the last attempt
+                has failed. Without it, the task becomes a dead letter.
+
+        Raises:
+            TypeError: A callback is not a method of the scheduling object, or cannot accept its argument.
+
+        Example:
+            ```python
+            self.later().run(charge, self.key, cents).then(Order._paid, on_error=Order._failed)
+            ```
+        """
+        task = self._task
+        if task.spec.has_callbacks() or (on_result is None and on_error is None):
+            raise UnsupportedOperation("call then() once, with one or both callbacks: then(Order._paid, on_error=...)")
+        task.spec = msgspec.structs.replace(
+            task.spec,
+            on_result=self._encode_callback(on_result, task.function),
+            on_error=self._encode_callback(on_error, TaskFailure),
+        )
+
+    def _encode_callback(self, method: Callable[..., Any] | None, source: Any) -> Callback | None:
+        if method is None:
+            return None
+        if self._origin is None:
+            raise UnsupportedOperation(
+                "then() calls back the object that schedules the task: use that object's later() instead of t.later()"
+            )
+        cls, key = self._origin
+        name, owner = getattr(method, "__name__", type(method).__name__), getattr(method, OWNER_ATTR, None)
+        if owner is None or not issubclass(cls, owner):
+            raise UnsupportedOperation(
+                f"the callback {name} must be a method of {cls.__name__}, which schedules the task"
+            )
+        if inspect.ismethod(method):
+            raise UnsupportedOperation(
+                f"the callback {name} is bound to an instance: pass {cls.__name__}.{name} instead"
+            )
+        return Callback(build_path(object_type_of(cls).name, key, name), _callback_parameter(cls, name, source))
+
+
+@lru_cache(maxsize=1024)
+def _callback_parameter(cls: Any, name: str, source: Any) -> str:
+    """Return the parameter through which a method receives its argument, if any. Raises `UnsupportedOperation`.
+
+    `source` is the function whose result the method receives, None for an HTTP response, or `TaskFailure`.
+    """
+    object_type, label = object_type_of(cls), f"the callback {cls.__name__}.{name}"
+    try:
+        method = object_type.methods.get(name) or object_type.private_method(name)
+    except TypeError as error:
+        raise UnsupportedOperation(f"the callback {error}") from None
+    parameters = msgspec.structs.fields(method.arguments_struct)
+    expected = "a quorate.TaskFailure" if source is TaskFailure else "the task's result"
+    if any(parameter.required for parameter in parameters[1:]):
+        raise UnsupportedOperation(
+            f"{label} must take one parameter, {expected}, but its signature has: {method.describe_parameters()}"
+        )
+    if not parameters:
+        return ""
+    parameter, hint = parameters[0].name, parameters[0].type
+    if source is TaskFailure:
+        if TaskFailure not in (hint, *get_args(hint)) or get_origin(hint) not in (None, Union, UnionType):
+            raise UnsupportedOperation(f"{label} receives {expected}: write `{parameter}: quorate.TaskFailure`")
+    elif source is not None:
+        returned = _cached_remote_function(source, source.__name__).return_type
+        if hint is TaskFailure or not _may_accept(msgspec.inspect.type_info(hint), msgspec.inspect.type_info(returned)):
+            raise UnsupportedOperation(
+                f"{label} has the parameter `{parameter}: {inspect.formatannotation(hint)}`, but {source.__name__} "
+                f"returns {inspect.formatannotation(returned)}"
+            )
+    return parameter
+
+
+def _may_accept(parameter: msgspec.inspect.Type, result: msgspec.inspect.Type) -> bool:
+    """Return False if a result can have another JSON type than the parameter. Decoding finds all other mismatches."""
+    if isinstance(result, msgspec.inspect.UnionType):
+        return all(_may_accept(parameter, each) for each in result.types)
+    if isinstance(parameter, msgspec.inspect.UnionType):
+        return any(_may_accept(each, result) for each in parameter.types)
+    accepted, given = _JSON_TYPES.get(type(parameter)), _JSON_TYPES.get(type(result))
+    return accepted is None or given is None or accepted == given or (accepted, given) == ("number", "integer")
+
+
+_JSON_TYPES: Final[Mapping[type, str]] = MappingProxyType(
+    {
+        msgspec.inspect.NoneType: "null",
+        msgspec.inspect.BoolType: "boolean",
+        msgspec.inspect.IntType: "integer",
+        msgspec.inspect.FloatType: "number",
+        msgspec.inspect.StrType: "string",
+        msgspec.inspect.ListType: "array",
+        msgspec.inspect.DictType: "object",
+        msgspec.inspect.DataclassType: "object",
+    }
+)

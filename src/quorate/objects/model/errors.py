@@ -13,7 +13,7 @@ import msgspec
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
-from quorate.objects.model.base import UnsupportedOperation
+from quorate.objects.model.base import InvalidSchedule, UnsupportedOperation
 from quorate.objects.model.pydantic_json import encode_finite, encode_result
 from quorate.objects.model.reflection import NewerSchema, ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
 from quorate.objects.protocol.messages import NEWER_SCHEMA, UNKNOWN_TARGET, Problem
@@ -46,7 +46,7 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
         return Problem(NEWER_SCHEMA, name, f"not executed: {error}; use a node that has the newer code")
     if isinstance(error, TooLarge | CounterOverflowError):
         return Problem("too_large", name, f"{label}: {error}")
-    if isinstance(error, UnsupportedOperation):
+    if isinstance(error, UnsupportedOperation | InvalidSchedule):
         return Problem("failed", name, f"{label}: {error}")
     if isinstance(error, TypeMismatchError):
         return Problem("failed", name, f"{error}: restore the field's type, and give the new type to a new field")

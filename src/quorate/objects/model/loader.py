@@ -8,14 +8,15 @@ import importlib.abc
 import inspect
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_file_location
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, cast
 
-from quorate.objects.model.base import ObjectBase, is_transaction, public_base
+from quorate.objects.model.base import ACTIVITY_ATTR, ObjectBase, is_activity, is_transaction, public_base
 from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
@@ -29,16 +30,17 @@ class LoadError(Exception):
 
 
 class UserCode:
-    """The object classes and transactions loaded from a user's Python file, indexed by their names in URLs."""
+    """The object classes, transactions and activities loaded from a user's Python file, indexed by name."""
 
     def __init__(self, definitions: Iterable[object], source: bytes = b"", title: str = "objects") -> None:
-        """Collect the classes and transactions among `definitions`, and ignore all other values.
+        """Collect the classes, transactions and activities among `definitions`, and the activities that they use.
 
         Raises:
             TypeError: A definition is invalid. The message explains how to fix it.
         """
         self.object_types: dict[str, ObjectType[Any]] = {}
         self.transactions: dict[str, RemoteFunction] = {}
+        self.activities: dict[str, RemoteFunction] = {}
         for definition in definitions:
             if isinstance(definition, type) and issubclass(definition, ObjectBase):
                 if (
@@ -50,6 +52,13 @@ class UserCode:
             elif is_transaction(definition) and not isinstance(definition, type):
                 name = definition.__name__  # type: ignore[attr-defined]
                 self.transactions[name] = RemoteFunction(cast(Any, definition), name)
+            elif is_activity(definition):
+                self._add_activity(definition)
+        members = [
+            item for each in self.object_types.values() for base in each.cls.__mro__ for item in vars(base).values()
+        ]
+        for function in _used_activities([*members, *(each.run for each in self.transactions.values())]):
+            self._add_activity(function)
         if clashes := self.object_types.keys() & self.transactions.keys():
             raise TypeError(f"a class and a transaction would both be served at /{min(clashes)}: rename one of them")
         declarations = [f"{name} {object_type.declaration}" for name, object_type in sorted(self.object_types.items())]
@@ -62,10 +71,17 @@ class UserCode:
         )
         eventual = tuple(name for name, object_type in self.object_types.items() if object_type.is_eventual)
         openapi = build_openapi(title, self.object_types, public)
-        self.schema = describe_code(self.object_types, self.transactions)
+        self.schema = describe_code(self.object_types, self.transactions, self.activities)
+        options = {name: getattr(function.run, ACTIVITY_ATTR) for name, function in self.activities.items()}
         self.catalogue = Catalogue(
-            digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json()
+            digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual, self.schema.to_json(), options
         )
+
+    def _add_activity(self, function: Any) -> None:
+        name = function.__name__
+        existing = self.activities.setdefault(name, RemoteFunction(function, name)).run
+        if existing is not function:
+            raise TypeError(f"{existing.__module__} and {function.__module__} both have an activity {name}: rename one")
 
     def _add_type(self, object_type: ObjectType[Any]) -> None:
         existing = self.object_types.setdefault(object_type.name, object_type)
@@ -74,6 +90,43 @@ class UserCode:
                 f"{existing.cls.__qualname__} and {object_type.cls.__qualname__} would both be served at "
                 f"/{object_type.name}"
             )
+
+
+def _used_activities(values: list[object]) -> Iterator[FunctionType]:
+    """Yield the activities that the functions among `values` refer to, also through the user's helper functions."""
+    seen: set[FunctionType] = set()
+    while values:
+        function = values.pop()
+        if type(function) is not FunctionType or function in seen:
+            continue
+        seen.add(function)
+        if is_activity(function):
+            yield function
+            continue
+        names = [*_names_in(function.__code__)]
+        used = [function.__globals__.get(name) for name in names]
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # The variable is not assigned yet.
+                used.append(cell.cell_contents)
+        used += [vars(module).get(name) for module in used if type(module) is ModuleType for name in names]
+        # `isinstance` would evaluate a lazy proxy, such as Django's settings.
+        functions = [each for each in used if type(each) is FunctionType]
+        package = str(function.__module__).partition(".")[0]
+        values += [
+            each
+            for each in functions
+            if is_activity(each)
+            or is_user_file(each.__code__.co_filename)
+            or str(each.__module__).partition(".")[0] == package != "quorate"
+        ]
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Yield the global names and attributes that some code uses, including its comprehensions and inner functions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)
 
 
 def load(code: Path, source: bytes | None = None) -> UserCode:

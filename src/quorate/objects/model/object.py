@@ -126,8 +126,10 @@ class Object(KeyedBase):
         """
         return CALLER.get()
 
-    def later(self, delay: float | timedelta = 0.0, name: str = "") -> TaskBuilder:
-        """Return a builder that schedules a method call, a transaction or an HTTP request.
+    def later(
+        self, delay: float | timedelta = 0.0, name: str = "", *, cron: str | None = None, timezone: str | None = None
+    ) -> TaskBuilder:
+        """Return a builder that schedules a method call, a transaction, an activity or an HTTP request.
 
         The task is committed atomically with the method's changes, and is discarded if the method raises an exception.
         Once committed, it runs at least once unless it is replaced or cancelled.
@@ -136,12 +138,15 @@ class Object(KeyedBase):
             delay: Seconds or a `timedelta` to wait. With 0, the task runs as soon as possible after the commit.
             name: An optional name, scoped to this object. A named task replaces the pending task with the same name,
                 and can be cancelled.
+            cron: A cron expression such as `0 3 * * *`, which repeats the task until it is cancelled. It needs a name.
+                Runs never overlap, and runs that were missed are replaced by a single one.
+            timezone: The IANA time zone of `cron`, such as `Europe/Berlin`. The default is UTC.
 
         Returns:
             A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
 
         Raises:
-            ValueError: `delay` is not a duration, or is out of range.
+            ValueError: `delay` is not a duration or is out of range, or `cron` or `timezone` is invalid.
             TypeError: `name` is not a string.
 
         Example:
@@ -149,7 +154,7 @@ class Object(KeyedBase):
             self.later(60, name="restock").call(Stock.add, "apples", 3)
             ```
         """
-        return TaskBuilder(self._quorate_tasks, delay, name)
+        return TaskBuilder(self._quorate_tasks, delay, name, cron, timezone, self)
 
     @classmethod
     def upgrade(cls, state: dict[str, Any], version: int) -> None:

@@ -29,7 +29,15 @@ from quorate.common.serialization.schema import resolve_hints
 from quorate.common.serialization.type_codecs import NotInLayout, SerializationError, decode_marker
 from quorate.crdt.datatypes import CRDT, is_crdt
 from quorate.objects.model import pydantic_json
-from quorate.objects.model.base import OWNER_ATTR, RESERVED_NAMES, ObjectBase, init_metadata, public_base, to_url_name
+from quorate.objects.model.base import (
+    OWNER_ATTR,
+    RESERVED_NAMES,
+    ObjectBase,
+    init_metadata,
+    public_base,
+    receiver_count,
+    to_url_name,
+)
 from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 
@@ -94,7 +102,7 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RemoteFunction:
-    """A user's object method or transaction function, with the JSON codecs for its arguments and return value."""
+    """A user's object method, transaction or activity, with the JSON codecs for its arguments and return value."""
 
     def __init__(self, function: Callable[..., Any], label: str) -> None:
         """Inspect the signature. If it is unsupported, raise a `TypeError` whose message begins with `label`."""
@@ -103,9 +111,9 @@ class RemoteFunction:
         fields: list[Any] = []
         self._positional_count = 0
         parameters = [*inspect.signature(function).parameters.values()]
-        if not parameters:
+        if len(parameters) < receiver_count(function):
             raise TypeError(f"{label} needs a first parameter: `self` for a method, or `t` for a transaction")
-        for parameter in parameters[1:]:
+        for parameter in parameters[receiver_count(function) :]:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
                 advice = ": remove the `/`" if parameter.kind is parameter.POSITIONAL_ONLY else ""
                 raise TypeError(

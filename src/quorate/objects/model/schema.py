@@ -25,11 +25,12 @@ from quorate.common.serialization.layout_builder import (
     declared_field,
     mark_computed_defaults,
 )
-from quorate.objects.model.base import ObjectBase
+from quorate.objects.model.base import ObjectBase, receiver_count
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.object import Object
 from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, function_type_hints, object_type_of
+from quorate.objects.protocol.messages import ACTIVITY_SCHEME
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
 
 _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5, str: "text", bool: True})
@@ -61,7 +62,7 @@ class Schema(msgspec.Struct, frozen=True):
     """
     classes: dict[str, StateSchema]
     functions: dict[str, Layout]
-    """The parameters of each public or private method and transaction, by `SchemaPart.name`."""
+    """The parameters of each public or private method, transaction and activity, by `SchemaPart.name`."""
     results: dict[str, Layout]
     """Their return types. A retry receives its cached result unchanged, so these never constrain later code."""
     transactions: tuple[str, ...]
@@ -92,8 +93,12 @@ def parse_schema(text: str) -> Schema:
 # --- describing code ----------------------------------------------------------------------------
 
 
-def describe_code(object_types: Mapping[str, ObjectType[Any]], transactions: Mapping[str, RemoteFunction]) -> Schema:
-    """Return the schema of these classes and transactions."""
+def describe_code(
+    object_types: Mapping[str, ObjectType[Any]],
+    transactions: Mapping[str, RemoteFunction],
+    activities: Mapping[str, RemoteFunction],
+) -> Schema:
+    """Return the schema of these classes, transactions and activities."""
     classes = {
         name: StateSchema(
             describe_state(object_type).layout,
@@ -103,6 +108,7 @@ def describe_code(object_types: Mapping[str, ObjectType[Any]], transactions: Map
         for name, object_type in object_types.items()
     }
     labeled = {function_part_name("", name): (name, function) for name, function in transactions.items()}
+    labeled |= {function_part_name(ACTIVITY_SCHEME, name): (name, function) for name, function in activities.items()}
     for type_name, object_type in object_types.items():
         for name, method in object_type.all_methods().items():
             labeled[function_part_name(type_name, name)] = f"{object_type.cls.__name__}.{name}", method
@@ -111,7 +117,7 @@ def describe_code(object_types: Mapping[str, ObjectType[Any]], transactions: Map
         hints = function_type_hints(function.run, label)
         parameters = [
             declared_field(name, hints[name], dataclasses.MISSING if item.default is item.empty else item.default)
-            for name, item in [*inspect.signature(function.run).parameters.items()][1:]
+            for name, item in [*inspect.signature(function.run).parameters.items()][receiver_count(function.run) :]
         ]
         functions[part] = _describe_json(label, parameters)
         results[part] = _describe_json(label, [DeclaredField("result", hints.get("return", Any), "result")])
@@ -211,7 +217,7 @@ def incompatible_changes(registered: Sequence[Schema], new: Schema) -> list[Inco
         for name, layout in old.functions.items():
             state = old.classes.get(name.partition("/")[0])
             can_be_scheduled = state is None or not state.is_eventual
-            if can_be_scheduled and (message := _task_incompatibility(layout, new.functions.get(name))):
+            if can_be_scheduled and (message := _task_incompatibility(name, layout, new.functions.get(name))):
                 found.append(Incompatibility(SchemaPart(number, name), message))
     return found
 
@@ -318,7 +324,7 @@ def _eventual_incompatibility(old: StateSchema, new: StateSchema | None, history
     )
 
 
-def _task_incompatibility(old: Layout, new: Layout | None) -> str:
+def _task_incompatibility(part: str, old: Layout, new: Layout | None) -> str:
     """Return why the tasks that call a function could not run, or an empty string."""
     if new is None:
         differences, problem = [], "which was removed."
@@ -331,12 +337,12 @@ def _task_incompatibility(old: Layout, new: Layout | None) -> str:
         f"Pending tasks or dead letters call {old.name}, {problem}",
         differences,
         "Keep it with the old parameters" + (":" if new is None else ", and give the new function another name:"),
-        *(f"  {line}" for line in _old_definition(old, any(item.record != ROOT for item in differences))),
+        *(f"  {line}" for line in _old_definition(part, old, any(item.record != ROOT for item in differences))),
         "Remove it when `quorate task list` shows no task that calls it, or cancel those tasks first.",
     )
 
 
-def _old_definition(layout: Layout, with_classes: bool) -> Iterator[str]:
+def _old_definition(part: str, layout: Layout, with_classes: bool) -> Iterator[str]:
     """Yield the source code of a function that accepts the arguments of `layout`."""
     renamed = {name: "Old" + re.sub(r"\W", "", name) for name in layout.records if with_classes and name != ROOT}
 
@@ -360,6 +366,8 @@ def _old_definition(layout: Layout, with_classes: bool) -> Iterator[str]:
     parameters = "".join(f", {declare(*item)}" for item in layout.records[ROOT].fields.items())
     if owner:
         yield f"def {name}(self{parameters}) -> None:"
+    elif part.startswith(ACTIVITY_SCHEME):
+        yield from ("@quorate.activity", f"def {name}({parameters.removeprefix(', ')}):")
     else:
         yield from ("@quorate.transaction", f"async def {name}(t: quorate.Transaction{parameters}) -> None:")
     yield "    ...  # convert the arguments, and call the new code"

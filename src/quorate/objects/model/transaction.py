@@ -204,23 +204,30 @@ class Transaction:
         for task in self._pending_tasks:
             if task.spec.owner(task.spec.origin) == tracked.name:
                 task.spec = msgspec.structs.replace(task.spec, url="", body=b"", headers=())
+            elif task.spec.origin == tracked.name:
+                task.spec = msgspec.structs.replace(task.spec, is_orphan=True)
         self._pending_tasks[:] = [task for task in self._pending_tasks if task.spec.url or task.spec.name]
         tracked.instance, tracked.exists, tracked.was_deleted = None, False, True
         tracked.baseline_state = tracked.stored_state
 
-    def later(self, delay: float | timedelta = 0.0, name: str = "") -> TaskBuilder:
+    def later(
+        self, delay: float | timedelta = 0.0, name: str = "", *, cron: str | None = None, timezone: str | None = None
+    ) -> TaskBuilder:
         """Return a builder that schedules a task as part of this transaction. See also `Object.later`.
 
         Args:
             delay: Seconds or a `timedelta` to wait. With 0, the task runs as soon as possible after the commit.
             name: An optional name. A named task replaces the pending task with the same name, and can be cancelled. All
                 transactions share one namespace, so include a key in the name.
+            cron: A cron expression such as `0 3 * * *`, which repeats the task until it is cancelled. It needs a name.
+                Runs never overlap, and runs that were missed are replaced by a single one.
+            timezone: The IANA time zone of `cron`, such as `Europe/Berlin`. The default is UTC.
 
         Returns:
             A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
 
         Raises:
-            ValueError: `delay` is not a duration, or is out of range.
+            ValueError: `delay` is not a duration or is out of range, or `cron` or `timezone` is invalid.
             TypeError: `name` is not a string.
 
         Example:
@@ -228,7 +235,7 @@ class Transaction:
             t.later(86_400, name=f"remind-{customer}").run(send_reminder, customer)
             ```
         """
-        return TaskBuilder(self._pending_tasks, delay, name)
+        return TaskBuilder(self._pending_tasks, delay, name, cron, timezone)
 
     async def _load(self, cls: type[Object], key: str) -> _TrackedObject:
         object_type = object_type_of(cls)
@@ -311,4 +318,6 @@ class _TrackedObject:
     def take_tasks(self) -> list[PendingTask]:
         """Remove and return the tasks that the instance has scheduled, with this object as their origin."""
         tasks = [] if self.instance is None else take_pending_tasks(self.instance)
-        return [PendingTask(task.delay_s, msgspec.structs.replace(task.spec, origin=self.name)) for task in tasks]
+        for task in tasks:
+            task.spec = msgspec.structs.replace(task.spec, origin=self.name)
+        return tasks

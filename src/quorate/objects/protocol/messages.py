@@ -10,8 +10,8 @@
     ObjectState(work_id=2, state)       ->
                                         <-    TransactionResult(work_id=2, writes)
     CancelWork(work_id=2)               ->                                  the result is no longer needed
-    OutboundRequest(work_id=3, url)     ->                                  an HTTP request to another server
-                                        <-    OutboundResult(work_id=3, status)
+    RunActivity(work_id=3)              ->                                  or OutboundRequest; has side effects
+                                        <-    ActivityResult(work_id=3, value)
 
 The node assigns a `work_id` to each work item, and every later message about that item repeats it. Arguments and return
 values stay in the JSON that clients send and receive, because only the worker knows their types. Object states are
@@ -20,7 +20,6 @@ opaque to the node. If a method raises an exception, its changes are discarded.
 
 from __future__ import annotations
 
-import re
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
@@ -38,6 +37,8 @@ class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
 
 NEWER_SCHEMA: Final = "newer_schema"
 """The `Problem.code` for work that had no effect, because only the code of a later schema can do it."""
+NOT_STARTED: Final = "not_started"
+"""The `Problem.code` for an attempt of an activity that never began, and therefore does not count."""
 UNKNOWN_TARGET: Final = "Unknown"
 """The `Problem.name` for a class, method or transaction that does not exist."""
 NO_DEDUPLICATION: Final = "NoDeduplication"
@@ -84,22 +85,44 @@ HIDDEN_ARGUMENTS: Final = ("quorate:arguments", "hidden")
 """A header that marks a scheduled call whose arguments contain secrets, so that task lists omit them."""
 
 
-_AUTHORITY: Final = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]*)")
+ACTIVITY_SCHEME: Final = "activity:"
+"""Precedes the name of an activity in `TaskSpec.url`."""
+MAX_RESULT_BYTES: Final = 1 << 20
+"""The limit on the JSON of an activity's result, and on the body of an HTTP response."""
+POST_TIMEOUT_S: Final = 30.0
+"""The limit for a whole attempt of an outbound request."""
 
 
-def outbound_host(url: str) -> str:
-    """Return the host and any port of an outbound request, or an empty string for a scheduled call or transaction."""
-    match = _AUTHORITY.match(url)
-    return "" if match is None else match[1].lower() or "?"
+def activity_name(url: str) -> str:
+    """Return the activity that a task runs, or an empty string for any other kind of task."""
+    return url.removeprefix(ACTIVITY_SCHEME) if url.startswith(ACTIVITY_SCHEME) else ""
+
+
+class ActivityOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The arguments of `quorate.activity`. They belong to the code, so a rollout also changes pending tasks."""
+
+    attempts: int | None
+    timeout_s: float
+    concurrency: int
+
+
+class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A method of the scheduling object that receives a task's result or failure."""
+
+    path: str
+    parameter: str
+    """The name of its parameter, or empty if it has none."""
+    schema: int = 0
+    """The number of the schema that describes the parameter."""
 
 
 class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Describes a scheduled task: a method call, a transaction or an outbound HTTP request."""
+    """Describes a scheduled task: a method call, a transaction, an activity or an outbound HTTP request."""
 
     due_ms: int
     """The Unix time at which the task becomes due."""
     url: str
-    """A path such as `/stock/apples/add` for a call or transaction, or a full URL for an outbound request."""
+    """A path such as `/stock/apples/add` for a call or transaction, `activity:NAME`, or the URL of a request."""
     body: bytes
     """The arguments or the request body, as JSON."""
     headers: tuple[tuple[str, str], ...] = ()
@@ -110,9 +133,21 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     origin: ObjectName | None = None
     """Within a transaction, the object that scheduled the task, or None if the transaction function itself did."""
     is_timer: bool = False
-    """Whether the task was scheduled with a delay."""
+    """Whether the task was scheduled with a delay or a cron expression."""
     schema: int = 0
     """The number of the schema that describes the arguments. See `schema_parts`."""
+    on_result: Callback | None = None
+    on_error: Callback | None = None
+    cron: str = ""
+    """The cron expression of a recurring task. Each run is a task of its own, and schedules the next when it ends."""
+    timezone: str = ""
+    callback_of: str = ""
+    """If this task is a callback, the redacted URL of the task whose result or failure it delivers."""
+    is_orphan: bool = False
+    """Whether the object that receives the callback was deleted, which makes the callback a dead letter."""
+
+    def has_callbacks(self) -> bool:
+        return self.on_result is not None or self.on_error is not None
 
     def owner(self, origin: ObjectName | None) -> ObjectName | None:
         """Return the object whose deletion cancels this task, given the object that scheduled it.
@@ -268,18 +303,54 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     """The headers as the task stores them. See `quorate.objects.model.outbound`."""
     policy: OutboundPolicy = OutboundPolicy()
     secrets_dir: str = ""
+    needs_result: bool = False
+    needs_error: bool = False
+    """Whether a callback receives the body of a successful response, or of any other. Otherwise, it is not read."""
+
+    @property
+    def timeout_s(self) -> float:
+        return POST_TIMEOUT_S
 
 
-class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="OutboundResult"):
-    """The HTTP status that the worker reports to the node after sending a scheduled task's outbound request."""
+class RunActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="RunActivity"):
+    """Asks the worker to run one attempt of an activity."""
 
     work_id: int
-    status: int = 0
-    """The HTTP status of the response, or 0 if none arrived."""
-    error: str = ""
-    """Why no response arrived, if that is known."""
-    is_refused: bool = False
-    """Whether the outbound policy forbids the request."""
+    activity: str
+    arguments: bytes
+    schema: int
+    """See `Call.schema`."""
+    task_id: str
+    attempt: int
+    timeout_s: float
+    needs_result: bool
+    """Whether a callback receives the result. Otherwise, it is discarded."""
+
+
+ActivityWork: TypeAlias = RunActivity | OutboundRequest
+
+
+class ActivityResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="ActivityResult"):
+    """The outcome of one attempt of an activity or outbound request."""
+
+    work_id: int
+    value: bytes = b""
+    """The result or the response body as JSON, if it is needed."""
+    problem: Problem | None = None
+    is_final: bool = False
+    """Whether a failed attempt must not be retried."""
+    outcome_unknown: bool = False
+    """Whether a failed attempt may have taken effect, or still may."""
+    is_stuck: bool = False
+    """Whether only the end of the process can stop the attempt, or free its memory."""
+    is_secret: bool = False
+    """Whether task lists must omit the result."""
+
+
+def timeout_result(work: ActivityWork, *, is_stuck: bool) -> ActivityResult:
+    subject = work.activity if isinstance(work, RunActivity) else "the request"
+    problem = Problem("too_long", "Timeout", f"{subject} timed out after {work.timeout_s:g} s")
+    return ActivityResult(work.work_id, problem=problem, outcome_unknown=True, is_stuck=is_stuck)
 
 
 class SetSchemas(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="SetSchemas"):
@@ -306,7 +377,8 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="Cat
     """The names in `type_names` that belong to eventually consistent classes."""
     schema: str = ""
     """The JSON of the code's `quorate.objects.model.schema.Schema`."""
+    activities: dict[str, ActivityOptions] = {}
 
 
-ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | OutboundRequest | SetSchemas
-FromWorker: TypeAlias = Catalogue | BatchResult | ReadObject | TransactionResult | OutboundResult
+ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | ActivityWork | SetSchemas
+FromWorker: TypeAlias = Catalogue | BatchResult | ReadObject | TransactionResult | ActivityResult

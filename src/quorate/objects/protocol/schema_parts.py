@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from quorate.objects.protocol.messages import TaskSpec
+from quorate.objects.protocol.messages import ACTIVITY_SCHEME, TaskSpec, activity_name
 
 NO_SCHEMA: Final = 0
 """The number of an HTTP request, and of data from a worker that was given no schemas."""
@@ -25,11 +25,13 @@ class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
 
     number: int
     name: str
-    """`stock` for a class's states, `stock/add` for a method's tasks, and `/restock` for a transaction's tasks."""
+    """`stock` for a class's states, `stock/add` for a method's tasks, `/restock` for a transaction's tasks, and
+    `activity:/charge` for an activity's tasks.
+    """
 
 
 def function_part_name(type_name: str, function: str) -> str:
-    """Return the `SchemaPart.name` of a method, or of a transaction if `type_name` is empty."""
+    """Return the `SchemaPart.name` of a method, a transaction (no `type_name`) or an activity (`ACTIVITY_SCHEME`)."""
     return f"{type_name}/{function}"
 
 
@@ -44,11 +46,19 @@ def state_part(type_name: str, state: bytes) -> SchemaPart:
     return SchemaPart(int.from_bytes(state[2 : 2 + size]), type_name)
 
 
-def task_part(spec: TaskSpec) -> SchemaPart:
-    """Return the part that a pending task or a dead letter needs."""
-    match spec.url.split("/"):
+def called_function(url: str) -> str:
+    """Return the `SchemaPart.name` of the function that a task runs, or an empty string for an HTTP request."""
+    match url.split("/"):
         case ["", type_name, _, method]:
-            return SchemaPart(spec.schema, function_part_name(unquote(type_name), unquote(method)))
+            return function_part_name(unquote(type_name), unquote(method))
         case ["", transaction]:
-            return SchemaPart(spec.schema, function_part_name("", unquote(transaction)))
-    return SchemaPart(NO_SCHEMA, "")
+            return function_part_name("", unquote(transaction))
+    return function_part_name(ACTIVITY_SCHEME, name) if (name := activity_name(url)) else ""
+
+
+def task_parts(spec: TaskSpec) -> list[SchemaPart]:
+    """Return the parts that a pending task or a dead letter needs, for itself and for its callbacks."""
+    callbacks = [
+        SchemaPart(each.schema, called_function(each.path)) for each in (spec.on_result, spec.on_error) if each
+    ]
+    return [SchemaPart(spec.schema, called_function(spec.url)), *callbacks]

@@ -17,14 +17,14 @@ TASK_GONE: Final = "TaskGone"
 
 
 class TaskInfo(msgspec.Struct, frozen=True):
-    """A scheduled call, transaction or HTTP request that is pending or has failed permanently."""
+    """A scheduled call, transaction, activity or HTTP request that is pending or has failed permanently."""
 
     id: str
     """Identifies the task in `retry_task` and `cancel_task`. It is also the `Idempotency-Key` of an HTTP request."""
     state: TaskState
     """`"pending"`, or `"failed"` for a dead letter."""
     target: str
-    """`/CLASS/KEY/METHOD`, `/TRANSACTION`, or the scheme and host of an HTTP request, whose path may be a secret."""
+    """`/CLASS/KEY/METHOD`, `/TRANSACTION`, `activity:NAME`, or only the scheme and host of an HTTP request."""
     body: Any
     """The arguments or the request body, or `None` if they are larger than 4 KiB or contain a model's secrets."""
     origin: str | None
@@ -39,6 +39,34 @@ class TaskInfo(msgspec.Struct, frozen=True):
     """The error of the latest failed attempt."""
     failed_at: datetime | None
     """The time of the latest failed attempt."""
+    is_running: bool = False
+    """Whether an attempt of an activity or HTTP request has started. `due_at` is then the end of its lease."""
+    outcome_unknown: bool = False
+    """Whether a failed attempt may have taken effect. See `TaskFailure.outcome_unknown`."""
+    cron: str | None = None
+    """The cron expression of a recurring task."""
+
+
+class TaskFailure(msgspec.Struct, frozen=True):
+    """Tells an `on_error` callback why a task has failed permanently."""
+
+    error: str
+    """The class name of the last attempt's exception, or one of `Timeout`, `Interrupted`, `ProcessEnded`, `TooLarge`,
+    `InvalidResult`, `HTTPError`, `NoResponse` and `DestinationRefused`.
+    """
+    message: str = ""
+    """The message of an `ObjectError`, or a description. Other exceptions are only logged, as they may hold secrets."""
+    outcome_unknown: bool = False
+    """Whether any attempt may have taken effect, or still may. It is always false for calls and transactions."""
+    attempts: int = 1
+    """The number of attempts that were made."""
+    name: str | None = None
+    """The name that was passed to `later`."""
+    details: dict[str, Any] = {}
+    """The `arguments` and `attributes` of an `ObjectError`, or the `status` and `body` of an HTTP response."""
+
+    def __str__(self) -> str:
+        return f"{self.error}: {self.message}"
 
 
 class TaskPage(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Runs user code inside a worker: batches of method calls, transactions and outbound HTTP requests.
+"""Runs user code inside a worker: batches of method calls, transactions, activities and outbound HTTP requests.
 
 Method calls run synchronously, one after another. Each transaction is an asyncio task that is suspended while the node
 fetches an object for it. The executor commits nothing. It returns new states to the node, which may discard them and
@@ -21,21 +21,28 @@ import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
+from quorate.common.cron import CronSchedule
 from quorate.common.runtime.interpreter import is_tested_interpreter
-from quorate.common.security.outbound_policy import DestinationRefused
 from quorate.common.serialization.type_codecs import SerializationError
 from quorate.crdt import TypeMismatchError
 from quorate.crdt.context import Dot
 from quorate.crdt.entries import Entry
 from quorate.crdt.entry_store import EntryStore
 from quorate.errors import ObjectError, ObjectNotFound
-from quorate.objects.model.base import CALLER, PendingRevision, PendingTask, RevisionNotAssigned, take_pending_tasks
+from quorate.objects.model.base import (
+    CALLER,
+    PendingRevision,
+    PendingTask,
+    RevisionNotAssigned,
+    UnsupportedOperation,
+    take_pending_tasks,
+)
 from quorate.objects.model.clock import WORKER_CLOCK
 from quorate.objects.model.errors import (
     SEE_LOG,
@@ -59,6 +66,8 @@ from quorate.objects.model.schema import parse_schema
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, NO_ENTRIES, decode_entries, encode_changes
 from quorate.objects.protocol.messages import (
+    ACTIVITY_SCHEME,
+    ActivityResult,
     BatchResult,
     Call,
     CallBatch,
@@ -68,20 +77,22 @@ from quorate.objects.protocol.messages import (
     ObjectName,
     ObjectState,
     OutboundRequest,
-    OutboundResult,
     Problem,
     ReadObject,
+    RunActivity,
     RunTransaction,
     SetSchemas,
     TaskSpec,
     ToWorker,
     TransactionResult,
+    activity_name,
 )
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
 from quorate.objects.protocol.slots import extend_to_slot
-from quorate.objects.protocol.task_info import redact_url
+from quorate.objects.worker.activities import ActivityAttempt, send_outbound
 from quorate.objects.worker.history import SchemaHistory
-from quorate.objects.worker.outbound import OutboundError, check_host
+from quorate.objects.worker.outbound import OutboundResponse
+from quorate.objects.worker.threads import ActivityThreads
 
 _log = logging.getLogger(__name__)
 
@@ -99,14 +110,16 @@ class WorkerEnvironment:
 
     now_ms: Callable[[], int]
     random_bits: Callable[[int], int]
-    post: Callable[[OutboundRequest], Awaitable[int]]
-    """Sends an HTTP request and returns the response status. Without a response, it returns 0 or raises
-    `OutboundError`.
-    """
+    post: Callable[[OutboundRequest], Awaitable[OutboundResponse]]
+    """Sends an HTTP request. Without a response, it raises `OutboundError`."""
     on_progress: Callable[[int, int], None] = lambda work_id, call: None
     """Called with the work id and the call index before user code runs, and with zeros afterwards."""
     clock_s: Callable[[], float] = time.perf_counter
     """A monotonic clock that measures how long calls take."""
+    threads: ActivityThreads | None = None
+    """Runs activities. The simulator has no threads, so it runs them on the worker's event loop."""
+    replaced_activities: Mapping[Callable[..., Any], Callable[..., Any]] = field(default_factory=dict)
+    """The functions that a test runs in place of activities."""
 
 
 class _CachedObject:
@@ -139,7 +152,7 @@ class _CachedObject:
 
 
 class UserCodeExecutor:
-    """Runs method calls, transactions and outbound HTTP requests in a worker, and returns the results uncommitted.
+    """Runs method calls, transactions and activities in a worker, and returns the results uncommitted.
 
     It blocks the event loop while a method runs.
     """
@@ -182,6 +195,8 @@ class UserCodeExecutor:
             future = self._pending_reads.pop((message.work_id, message.target), None)
             if future is not None and not future.done():
                 future.set_result(message)
+        elif isinstance(message, RunActivity):
+            self._start_task(message.work_id, self._run_activity(message))
         elif isinstance(message, OutboundRequest):
             self._start_task(message.work_id, self._send_outbound(message))
         elif isinstance(message, SetSchemas):
@@ -201,17 +216,31 @@ class UserCodeExecutor:
         if self._running.get(work_id) is task:
             del self._running[work_id]
 
+    # --- side effects ----------------------------------------------------------------------------------
+
     async def _send_outbound(self, request: OutboundRequest) -> None:
+        self._send_to_node(await send_outbound(request, self._environment.post))
+
+    async def _run_activity(self, request: RunActivity) -> None:
+        attempt = self._prepare_activity(request)
+        if isinstance(attempt, Problem):
+            self._send_to_node(ActivityResult(request.work_id, problem=attempt, is_final=True))
+        else:
+            self._send_to_node(await attempt.run(self._environment.threads))
+
+    def _prepare_activity(self, request: RunActivity) -> ActivityAttempt | Problem:
+        arguments = self._read_task(ACTIVITY_SCHEME, request.activity, request.schema, request.arguments)
+        if isinstance(arguments, Problem):
+            return arguments
+        activity = self._code.activities.get(request.activity)
+        if activity is None:
+            return unknown_target(f"there is no activity {request.activity}", self._code.activities)
         try:
-            check_host(request)
-            result = OutboundResult(request.work_id, await self._environment.post(request))
-        except (OutboundError, DestinationRefused) as error:
-            result = OutboundResult(request.work_id, 0, str(error), isinstance(error, DestinationRefused))
-        except (MemoryError, RuntimeError) as error:
-            # User code has left no memory for another thread.
-            _log.error("%s: cannot send the request: %s", redact_url(request.url), error)
-            result = OutboundResult(request.work_id)
-        self._send_to_node(result)
+            args, kwargs = activity.decode_arguments(arguments)
+        except BaseException as error:
+            return self._argument_problem(error, request.activity, activity)
+        function = self._environment.replaced_activities.get(activity.run, activity.run)
+        return ActivityAttempt(request, activity, function, args, kwargs)
 
     # --- method calls ----------------------------------------------------------------------------------
 
@@ -457,11 +486,18 @@ class UserCodeExecutor:
         return problem_from_exception(error, label)
 
     def _finish_tasks(self, tasks: list[PendingTask]) -> tuple[TaskSpec, ...]:
-        """Give new tasks their due times and schema numbers. Raises `NewerSchema`."""
-        now_ms, mark = self._environment.now_ms(), self._history.mark_task
-        return tuple(
-            mark(msgspec.structs.replace(task.spec, due_ms=now_ms + int(task.delay_s * 1000))) for task in tasks
-        )
+        """Give new tasks their due times and schema numbers. Raises `NewerSchema` or `UnsupportedOperation`."""
+        now_ms, specs = self._environment.now_ms(), []
+        for task in tasks:
+            spec, due_ms = task.spec, now_ms + int(task.delay_s * 1000)
+            if spec.cron:
+                due_ms = CronSchedule(spec.cron, spec.timezone).next_after_ms(due_ms)
+            if name := activity_name(spec.url):
+                served = self._code.activities.get(name)
+                if served is None or served.run is not task.function:
+                    raise UnsupportedOperation(f"the activity {name} is not served: import it in the served file")
+            specs.append(self._history.mark_task(msgspec.structs.replace(spec, due_ms=due_ms)))
+        return tuple(specs)
 
     # --- transactions ------------------------------------------------------------------------
 

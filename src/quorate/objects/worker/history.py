@@ -34,8 +34,8 @@ from quorate.objects.model.schema import (
     state_differences,
     state_incompatibility,
 )
-from quorate.objects.protocol.messages import TaskSpec
-from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, task_part
+from quorate.objects.protocol.messages import Callback, TaskSpec
+from quorate.objects.protocol.schema_parts import NO_SCHEMA, SchemaPart, called_function
 
 
 class SchemaHistory:
@@ -68,11 +68,19 @@ class SchemaHistory:
 
     def mark_task(self, spec: TaskSpec) -> TaskSpec:
         """Return a new task with the oldest schema that can represent it. Raises `NewerSchema`."""
-        name = task_part(spec).name
+        if self._is_enabled and spec.has_callbacks():
+            on_result, on_error = self._mark_callback(spec.on_result), self._mark_callback(spec.on_error)
+            spec = msgspec.structs.replace(spec, on_result=on_result, on_error=on_error)
+        name = called_function(spec.url)
         if not self._is_enabled or name not in self._own.functions:
             return spec
         number, body = self._function(name).write(spec.body)
         return msgspec.structs.replace(spec, schema=number, body=body)
+
+    def _mark_callback(self, callback: Callback | None) -> Callback | None:
+        if callback is None or (name := called_function(callback.path)) not in self._own.functions:
+            return callback
+        return msgspec.structs.replace(callback, schema=self._function(name).number_for_any_arguments())
 
     def read_arguments(self, name: str, number: int, arguments: bytes) -> bytes:
         """Return a task's arguments, completed with the recorded defaults that differ from those in the code.
@@ -263,7 +271,20 @@ class _FunctionHistory:
             except NotInLayout:
                 continue
             return number, msgspec.json.encode(parsed)
-        raise NewerSchema(f"tasks that call {self._own.name} with this node's parameters can no longer be scheduled")
+        raise self._retired_error()
+
+    def number_for_any_arguments(self) -> int:
+        """Return the oldest schema that can represent a callback's argument, which is not known yet."""
+        for number in self._writable:
+            changes = self._changes[number]
+            has_additions = any(changed.is_added for fields in changes.fields.values() for changed in fields)
+            is_equal = not changes.fields or (not has_additions and number == self._writable[-1])
+            if changes.can_write and is_equal and not changes.old_members:
+                return number
+        raise self._retired_error()
+
+    def _retired_error(self) -> NewerSchema:
+        return NewerSchema(f"tasks that call {self._own.name} with this node's parameters can no longer be scheduled")
 
     def _convert_back(self, name: str, value: Any, changes: _ArgumentChanges) -> None:
         """Change one record to the earlier layout, in place. Raises `NotInLayout`."""

@@ -1,4 +1,4 @@
-"""Runs user code inside the node's process, for application tests. No time or memory limit is enforced."""
+"""Runs user code inside the node's process, for application tests. Methods have no time or memory limit."""
 
 from __future__ import annotations
 
@@ -37,3 +37,5 @@ class InlineWorker:
 
     async def stop(self) -> None:
         self._executor = None
+        if self._environment.threads is not None:
+            self._environment.threads.close()

@@ -9,7 +9,6 @@ No error message contains a secret, or any part of the response, in which the se
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import socket
 import threading
@@ -17,31 +16,34 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
-from weakref import WeakValueDictionary
 
 from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import AllowList, DestinationRefused, OutboundPolicy
 from quorate.objects.model.outbound import HEADER_VALUE, MAX_HEADER_BYTES, Secret, decode_headers, host_of
-from quorate.objects.protocol.messages import OutboundRequest, outbound_host
+from quorate.objects.protocol.messages import MAX_RESULT_BYTES, POST_TIMEOUT_S, OutboundRequest
+from quorate.objects.worker.threads import start_thread
 
-POST_TIMEOUT_S: Final = 30.0
-"""The limit for a whole attempt. Only the resolver, which has its own timeouts, cannot be interrupted."""
-MAX_POSTS_PER_HOST: Final = 8
-MAX_POSTS: Final = 256
-"""The maximum number of a worker's requests in flight, to one host and in total. Each needs two threads and sockets."""
 THREAD_STACK_BYTES: Final = 256 << 10
-"""Stacks count against the worker's memory limit, which 64 requests would reach with the usual size of 8 MiB."""
-_STACK_SIZE_LOCK: Final = threading.Lock()
+"""Stacks count against the worker's memory limit, and each request needs two threads."""
+
+
+class OutboundResponse(NamedTuple):
+    """The response to an outbound request."""
+
+    status: int
+    body: bytes = b""
+    """Empty unless a callback needs it. Reading stops once it exceeds `MAX_RESULT_BYTES`."""
 
 
 class OutboundError(Exception):
     """An outbound request got no response, and should be retried."""
+
+    may_have_arrived = True
 
 
 def check_host(outbound: OutboundRequest) -> None:
@@ -57,51 +59,17 @@ def check_host(outbound: OutboundRequest) -> None:
         raise DestinationRefused(f"the host {host} is not in {policy.allow_list_setting}")
 
 
-class OutboundSender:
-    """Sends the outbound requests of all shards on a node in threads, of which one host can occupy only a few."""
-
-    def __init__(self) -> None:
-        self._total_limit = asyncio.Semaphore(MAX_POSTS)
-        self._host_limits: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-
-    async def post(self, outbound: OutboundRequest) -> int:
-        """Run `send_request`. The requests to one host start in order, so no shard starves another."""
-        host_limit = self._host_limits.setdefault(outbound_host(outbound.url), asyncio.Semaphore(MAX_POSTS_PER_HOST))
-        status: Future[int] = Future()
-
-        def run() -> None:
-            if status.set_running_or_notify_cancel():
-                try:
-                    status.set_result(send_request(outbound))
-                except Exception as error:
-                    status.set_exception(error)
-
-        async with host_limit, self._total_limit:
-            _start_thread(threading.Thread(target=run, name="outbound", daemon=True))
-            return await asyncio.wrap_future(status)
-
-
-def _start_thread(thread: threading.Thread) -> None:
-    """Start a thread with a small stack. The size is a setting of the process, which user code's threads share."""
-    with _STACK_SIZE_LOCK:
-        previous_bytes = threading.stack_size(THREAD_STACK_BYTES)
-        try:
-            thread.start()
-        finally:
-            threading.stack_size(previous_bytes)
-
-
-def send_request(outbound: OutboundRequest) -> int:
-    """Send a request that has passed `check_host`, and return its status. This blocks.
+def send_request(outbound: OutboundRequest) -> OutboundResponse:
+    """Send a request that has passed `check_host`, and return its response. This blocks.
 
     Raises:
         OutboundError: The request should be retried.
         DestinationRefused: The request must not be retried.
     """
-    headers = {"content-type": "application/json"}
-    for name, value in decode_headers(outbound.headers).items():
-        headers[name] = _read_secret(value, outbound.secrets_dir) if isinstance(value, Secret) else value
     with _Deadline(POST_TIMEOUT_S) as deadline:
+        headers = {"content-type": "application/json"}
+        for name, value in decode_headers(outbound.headers).items():
+            headers[name] = _read_secret(value, outbound.secrets_dir) if isinstance(value, Secret) else value
         return _post(outbound, headers, deadline)
 
 
@@ -129,7 +97,7 @@ class _Deadline:
 
         timer = threading.Timer(self.remaining_s, interrupt)
         try:
-            _start_thread(timer)
+            start_thread(timer, THREAD_STACK_BYTES)
         except RuntimeError as error:
             duplicate.close()
             raise OSError(str(error)) from None
@@ -138,18 +106,21 @@ class _Deadline:
     def __enter__(self) -> _Deadline:
         return self
 
-    def __exit__(self, error_type: type[BaseException] | None, *details: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         if self._watched is not None:
             duplicate, timer = self._watched
             timer.cancel()
             timer.join()
             duplicate.close()
         # `http.client` takes the end of the connection for the end of the headers, so even a status is not reliable.
-        if error_type in (None, OutboundError) and time.monotonic() >= self._end_s:
-            raise OutboundError(f"no response was received within {self._timeout_s:g} s") from None
+        is_late = isinstance(error, OutboundError | None) and time.monotonic() >= self._end_s
+        failure = OutboundError(f"no response was received within {self._timeout_s:g} s") if is_late else error
+        if isinstance(failure, OutboundError):
+            failure.may_have_arrived = self._watched is not None
+            raise failure from None
 
 
-def _post(outbound: OutboundRequest, headers: dict[str, str], deadline: _Deadline) -> int:
+def _post(outbound: OutboundRequest, headers: dict[str, str], deadline: _Deadline) -> OutboundResponse:
     try:
         # urllib honors the proxy and certificate settings in the environment variables.
         handlers: list[urllib.request.BaseHandler]
@@ -161,14 +132,22 @@ def _post(outbound: OutboundRequest, headers: dict[str, str], deadline: _Deadlin
             handlers = [_ConnectingHandler(connect), urllib.request.ProxyHandler({})]
         request = urllib.request.Request(outbound.url, outbound.body, headers, method="POST")
         with urllib.request.build_opener(_NoRedirects, *handlers).open(request) as response:
-            return int(response.status)
+            return OutboundResponse(response.status, _read_body(response) if outbound.needs_result else b"")
     except urllib.error.HTTPError as error:
-        error.close()
-        return error.code
+        with error, suppress(OSError, ValueError, http.client.HTTPException):
+            return OutboundResponse(error.code, _read_body(error) if outbound.needs_error else b"")
+        return OutboundResponse(error.code)
     except OSError as error:
         raise OutboundError(f"no response was received: {getattr(error, 'reason', error)}") from None
     except (ValueError, http.client.HTTPException) as error:
         raise OutboundError(f"the request or its response is invalid: {type(error).__name__}") from None
+
+
+def _read_body(response: Any) -> bytes:
+    body: bytes = response.read(MAX_RESULT_BYTES + 1)
+    if len(body) <= MAX_RESULT_BYTES and response.length:  # A read with a limit does not report a truncated body.
+        raise http.client.IncompleteRead(b"")
+    return body
 
 
 def _read_secret(secret: Secret, directory: str) -> str:

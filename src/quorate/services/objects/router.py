@@ -54,6 +54,7 @@ from quorate.services.objects.routing.listing import KeyLister
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     AskOutcome,
+    DueActivity,
     FindLeader,
     FindShard,
     FindTask,
@@ -84,6 +85,7 @@ from quorate.services.objects.schemas.scan import PartScanner
 from quorate.services.objects.shard import ShardContext, ShardFrontend
 from quorate.services.objects.store.commands import EnableOutbound, make_result_key
 from quorate.services.objects.store.store import ObjectsStore
+from quorate.services.objects.tasks.activity_runner import ActivityRunner
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskManager, TaskQuery, TaskRequestError
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import Reconciliation, RouterHost
@@ -123,8 +125,20 @@ class ObjectsRouter:
         self._forwarder: Final = LeaderForwarder(host, self.locator, self._messenger)
         self.client: Final = ShardClient(host, self.locator, self._messenger)
         self.schemas: Final = SchemaRegistrar(host, self._worker, PartScanner(self.locator, self.client))
+        self._activities: Final = ActivityRunner(
+            host, self._messenger, self.client, self._worker, self.schemas, settings, config.outbound_policy
+        )
         self._context: Final = ShardContext(
-            host, config, settings, self._worker, self.locator, self._forwarder, self.client, self.schemas, self._detach
+            host,
+            config,
+            settings,
+            self._worker,
+            self.locator,
+            self._forwarder,
+            self.client,
+            self.schemas,
+            self._activities,
+            self._detach,
         )
         self.newer_code: Final = NewerCodeClient(host, self._messenger, self._worker, self.schemas)
         self._worker.fallback = self.newer_code
@@ -345,6 +359,7 @@ class ObjectsRouter:
         await self.listener.stop()
         self.eventual.stop()
         self._forwarder.deadlines.close()
+        self._activities.stop()
         self.client.stop()
         self.newer_code.stop()
         self._tasks.cancel()
@@ -372,6 +387,8 @@ class ObjectsRouter:
                 self._handed_work.on_request(sender, item)
             elif isinstance(item, HandOverResponse):
                 self.newer_code.on_response(item)
+            elif isinstance(item, DueActivity):
+                self._activities.on_offer(item)
             elif isinstance(item, ShardRequest):
                 self.client.on_request(sender, item)
             else:

@@ -44,6 +44,7 @@ from quorate.services.objects.routing.shard_client import ShardClient
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, make_result_key
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.tasks.activity_runner import ActivityRunner
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
 from quorate.services.objects.transactions.coordinator import Coordinator
@@ -72,6 +73,7 @@ class ShardContext:
     forwarder: LeaderForwarder
     client: ShardClient
     schemas: SchemaRegistrar
+    activities: ActivityRunner
     detach: Callable[[ShardFrontend], None]
     """Removes a stopping replica from the router."""
 
@@ -98,14 +100,7 @@ class ShardFrontend:
         )
         self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator, self.resolver)
         self.task_scheduler: Final = TaskScheduler(
-            store,
-            group,
-            worker,
-            self.call_queues,
-            self._run_task,
-            self.task_delivery,
-            context.settings,
-            context.config.outbound_policy,
+            store, group, self.call_queues, self._run_task, self.task_delivery, context.activities
         )
         self._sweeper: Final = Sweeper(
             store,
@@ -289,7 +284,7 @@ class ShardFrontend:
         self.has_capacity.set()
         self.context.detach(self)
         self.read_only_calls.stop()
-        self.task_scheduler.reset()
+        self.task_scheduler.stop()
         self.mover.stop()
         self._tasks.cancel()
 

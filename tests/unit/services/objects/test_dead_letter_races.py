@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from quorate.objects.protocol.messages import OutboundRequest, TaskSpec
+from quorate.objects.worker.outbound import OutboundResponse
 from quorate.services.objects.routing.messages import SubmitCommand
 from quorate.services.objects.routing.shard_client import RequestLost
 from quorate.services.objects.store.commands import Commit, Task
@@ -31,11 +32,11 @@ class SlowReceiver(Cluster):
         self.run(self.leader, self.shard(self.leader).submit(msgspec.msgpack.encode(Commit((), tasks=tasks))))
         self.sleep(0.3)
 
-    async def _post(self, request: OutboundRequest) -> int:
+    async def _post(self, request: OutboundRequest) -> OutboundResponse:
         self.requests.append(request)
         delay_s, status = self.responses.pop(0)
         await asyncio.sleep(delay_s)
-        return status
+        return OutboundResponse(status)
 
     def call_in(self, delay_ms: int, n: int) -> TaskSpec:
         due_ms = self.shard(self.leader).group.wall_ms() + delay_ms

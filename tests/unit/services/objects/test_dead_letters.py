@@ -10,13 +10,13 @@ from quorate.objects.protocol.task_info import redact_url
 from quorate.services.common.quota import StorageQuota
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import (
+    AttemptFailure,
     CancelTask,
     Command,
     Commit,
     Postpone,
     RetryTask,
     Task,
-    TaskFailure,
 )
 from quorate.services.objects.store.store import Aborted, ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import place_tasks
@@ -36,7 +36,7 @@ def apply(store: ObjectsStore, command: Command) -> ApplyResult:
 def store_with_dead_letter() -> ObjectsStore:
     store = ObjectsStore()
     apply(store, Commit((), tasks=(TIMER,)))
-    apply(store, Postpone(TASK_ID, 5, failure=TaskFailure("boom", 5, is_permanent=True)))
+    apply(store, Postpone(TASK_ID, 5, failure=AttemptFailure("boom", 5, is_permanent=True)))
     return store
 
 

@@ -27,7 +27,7 @@ from quorate.services.objects.execution.result import (
 from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES, LeaderForwarder
 from quorate.services.objects.routing.messages import ForwardRequest, PeerMessage, PeerMessenger
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
-from quorate.services.objects.tasks.task_scheduler import MAX_OUTBOUND_PER_HOST
+from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 from quorate.services.objects.transactions import attempt
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 
@@ -379,7 +379,7 @@ def test_transaction_that_reads_too_much_is_rejected(cluster: Cluster, monkeypat
 
 
 def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> None:
-    cluster.statuses = [None] * MAX_OUTBOUND_PER_HOST + [200]
+    cluster.statuses = [None] * MAX_POSTS_PER_HOST + [200]
     silent = [{"at_ms": 0, "url": "https://silent.example/", "body": {}}] * 1000
     others = [
         {"at_ms": 0, "url": "/cell/pears/add", "body": {"n": 7}},
@@ -390,13 +390,13 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
         assert cluster.run(0, cluster.frontend(0).call(APPLES, "add", arguments)).problem is None
         cluster.simulation.run_until(cluster.simulation.now_s + 1)
     assert cluster.add(0, PEARS, 0).value == b"7"
-    assert [request_id.url for request_id in cluster.requests] == [
-        "https://silent.example/"
-    ] * MAX_OUTBOUND_PER_HOST + ["https://bank.example/charge"]
+    assert [request_id.url for request_id in cluster.requests] == ["https://silent.example/"] * MAX_POSTS_PER_HOST + [
+        "https://bank.example/charge"
+    ]
 
 
 def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
-    urls = [f"https://{host}.example/" for host in range(40) for _ in range(MAX_OUTBOUND_PER_HOST)]
+    urls = [f"https://{host}.example/" for host in range(40) for _ in range(MAX_POSTS_PER_HOST)]
     cluster.statuses = [None] * len(urls)
     later = [{"at_ms": 0, "url": url, "body": {}} for url in [*urls, "https://0.EXAMPLE?same=host"]]
     arguments = json.dumps({"n": 1, "later": later}).encode()

@@ -54,6 +54,7 @@ from quorate.services.objects.execution.result import (
     wrong_shard,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
+from quorate.services.objects.execution.task_outcomes import successors_of
 from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
@@ -531,6 +532,10 @@ class CallQueues:
         else:
             self._reject_batch(batch, over_quota())
 
+    def successors_of(self, task_id: bytes, value: bytes) -> tuple[Task, ...]:
+        """Return the callback and the next run of a scheduled call or transaction that has returned `value`."""
+        return successors_of(task_id, self._store.tasks.get_pending(task_id), value, self._group.wall_ms())
+
     def _requeue_rest(self, batch: _Batch, executed_count: int) -> None:
         """Put the calls that the worker did not execute back at the front of the queue."""
         queue = batch.queue
@@ -702,6 +707,7 @@ def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commi
         if queued.task_id:
             if call_result.problem is None:
                 completed_tasks.append(queued.task_id.decode())
+                tasks += batch.call_queues.successors_of(queued.task_id, call_result.value)
         elif call_result.has_changed or call_result.tasks or queued.is_retry:
             cached_result = CachedResult(
                 call_result.value,

@@ -1,7 +1,6 @@
 """The messages between the routers of two nodes.
 
-Delivery is at most once (`RouterHost.send_message`), so the sender retries. All messages other than `ForwardRequest`,
-`HandOver` and their responses are sent only once the service is sharded.
+Delivery is at most once (`RouterHost.send_message`), so the sender retries.
 
 To add a request between shards, define it and its response with unused tags, add them to `RequestBody` and
 `ResponseBody`, and register a handler in `ObjectsRouter`.
@@ -125,6 +124,14 @@ class HandOverResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     """Whether the step was a duplicate, and its response will follow."""
 
 
+class DueActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+    """A due task with side effects. As a message, it offers the task to a node with newer code."""
+
+    key: bytes
+    revision: int
+    task: StoredTask
+
+
 # --- requests between shards (`shard_client`) ----------------------------------------------------------
 
 
@@ -242,7 +249,7 @@ class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     target: ObjectName
     call: Call
     claim: tuple[Task, ...]
-    """The claim of the task's marker, if it has one."""
+    """The claim of the task's marker, if it has one, followed by the marker of its next run."""
     primary_slot: Slot
     deadline_ms: int
     """These two fields are those of the `Attempt`."""
@@ -273,6 +280,8 @@ class TaskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40
     status: TaskStatus
     problem: Problem | None = None
     attempt_id: bytes = b""
+    value: bytes = b""
+    """The return value of the call, as JSON."""
 
 
 class ReadObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
@@ -425,6 +434,7 @@ PeerMessage: TypeAlias = (
     | ShardLocation
     | HandOver
     | HandOverResponse
+    | DueActivity
     | ShardRequest
     | ShardResponse
 )

@@ -28,13 +28,13 @@ from msgspec.structs import replace
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
+    ActivityResult,
     BatchResult,
     CallBatch,
     CancelWork,
     Catalogue,
     ObjectName,
     ObjectState,
-    OutboundResult,
     Problem,
     ReadObject,
     RunTransaction,
@@ -308,9 +308,9 @@ class NewerCodeServer:
         self,
         key: tuple[NodeId, int],
         session: _Session,
-        output: BatchResult | ReadObject | TransactionResult | OutboundResult | None,
+        output: BatchResult | ReadObject | TransactionResult | ActivityResult | None,
     ) -> None:
-        assert not isinstance(output, OutboundResult)
+        assert not isinstance(output, ActivityResult)
         session.outputs.append(output)
         self._send_output(key, session)
 

@@ -57,7 +57,7 @@ class SchemaRegistrar:
         self._compared: tuple[Schema, list[Incompatibility]] | None = None
         """The last result of `_conflicts`. It holds until a record is added or a shard is recovered."""
         self._loaded: tuple[Catalogue, Schema] | None = None
-        self._number = 0
+        self.number = 0
         """The number of this node's schema, or 0 while it is not accepted."""
         self._refusal: str | None = None
         self._is_refusal_final = False
@@ -88,7 +88,7 @@ class SchemaRegistrar:
     def _newer_members(self) -> list[tuple[int, NodeId]]:
         registry, own_node = self._registry, self._host.node_id
         members = [(registry.number_of(digest), node) for node, digest in registry.members.items() if node != own_node]
-        return sorted([member for member in members if member[0] > self._number], reverse=True)
+        return sorted([member for member in members if member[0] > self.number], reverse=True)
 
     async def refresh(self) -> bool:
         """Wait until this node knows every schema that was registered before this call. Return False if that failed."""
@@ -109,8 +109,8 @@ class SchemaRegistrar:
         return SchemaStatus(
             version=registry.version,
             registered=tuple(registered),
-            number=self._number or None,
-            is_pending=self._loaded is not None and not self._number and self._refusal is None,
+            number=self.number or None,
+            is_pending=self._loaded is not None and not self.number and self._refusal is None,
             refusal=self._refusal,
             is_refusal_final=self._is_refusal_final,
         )
@@ -167,7 +167,7 @@ class SchemaRegistrar:
                 self._worker.resume(catalogue)
             return
         self._loaded = catalogue, parse_schema(catalogue.schema)
-        self._worker.catalogue, self._number, self._refusal, self._is_refusal_final = None, 0, None, False
+        self._worker.catalogue, self.number, self._refusal, self._is_refusal_final = None, 0, None, False
         self._restart()
 
     def _restart(self) -> None:
@@ -184,14 +184,14 @@ class SchemaRegistrar:
         catalogue, schema = self._loaded
         is_recorded = registry.members.get(node) == schema.digest
         # A stale registry is safe here, because the shards reject every part that was retired since.
-        was_accepted = self._number > 0
-        self._number = registry.number_of(schema.digest) if is_recorded or self._is_usable(schema) else 0
-        if self._number:
+        was_accepted = self.number > 0
+        self.number = registry.number_of(schema.digest) if is_recorded or self._is_usable(schema) else 0
+        if self.number:
             self._refusal, self._is_refusal_final = None, False
-        if was_accepted != (self._number > 0):
+        if was_accepted != (self.number > 0):
             self.is_refused = was_accepted
-            if self._number:
-                _log.info("the object code runs as schema %d", self._number)
+            if self.number:
+                _log.info("the object code runs as schema %d", self.number)
             self._worker.resume(catalogue)
         if not is_recorded and registry.retirement is None and registry is self._host.schema_registry():
             self._tasks.spawn(self._register(schema))

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from quorate.objects.protocol.schema_parts import SchemaPart, task_part
+from quorate.objects.protocol.schema_parts import SchemaPart, task_parts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.api import Group, RejectReason
 from quorate.services.common.schema_registry import SchemaFence
@@ -98,7 +98,7 @@ async def _serve(shard: ScannedShard, request: ScanParts) -> ScannedParts | None
                 break
             await asyncio.sleep(0)
     for keys in _chunks(store.tasks.rows, b"", None):
-        found.update([task_part(task.spec) for key in keys if (task := store.tasks.find(key)) is not None])
+        found.update(*[task_parts(task.spec) for key in keys if (task := store.tasks.find(key)) is not None])
         await asyncio.sleep(0)
     if store.ownership.version != ownership_version:
         slots = ()

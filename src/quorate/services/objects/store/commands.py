@@ -10,7 +10,7 @@ import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
 from quorate.objects.protocol.request_id import request_timestamp_ms
-from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_part
+from quorate.objects.protocol.schema_parts import SchemaPart, state_part, task_parts
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, has_too_many_values, key_slot
 from quorate.services.common.schema_registry import SchemaFence
@@ -147,9 +147,11 @@ class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
     slot: Slot | None = None
     """The primary slot of the transaction that scheduled the task, if nothing else determines its `task_slot`."""
     role: TaskRole = TaskRole.PLAIN
+    predecessor: bytes = b""
+    """The id of the task whose callback or next run this is. See `execution.task_outcomes`."""
 
 
-class TaskFailure(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AttemptFailure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The error of a task's latest failed attempt."""
 
     error: str
@@ -159,9 +161,13 @@ class TaskFailure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredTask(Task, frozen=True, array_like=True, gc=False):
-    """A row of the tasks table, which adds the latest failure to the `Task` that a commit scheduled."""
+    """A row of the tasks table, which adds the history of its attempts to the `Task` that a commit scheduled."""
 
-    failure: TaskFailure | None = None
+    failure: AttemptFailure | None = None
+    attempt_id: int = 0
+    """Identifies the attempt with side effects that has started and not ended, or is 0. See `tasks.activity_runner`."""
+    outcome_unknown: bool = False
+    """Whether an earlier attempt may have taken effect."""
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -215,7 +221,7 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 def parts_of(commit: Commit) -> list[SchemaPart]:
     """Return the parts of schemas that code needs to read the states and tasks that a commit stores."""
     states = [object_part(key, state) for key, state in commit.writes if state is not None]
-    return states + [task_part(task.spec) for task in commit.tasks]
+    return states + [part for task in commit.tasks for part in task_parts(task.spec)]
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
@@ -258,8 +264,28 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     due_ms: int
     is_failure: bool = True
     """If False, the attempt is not counted, because it only lacked another shard."""
-    failure: TaskFailure | None = None
+    failure: AttemptFailure | None = None
     """Replaces the task's latest failure."""
+    attempt_id: int = 0
+    """The command applies only if this is the task's `attempt_id`, and ends that attempt."""
+    outcome_unknown: bool = False
+    successors: tuple[Task, ...] = ()
+    """If there are any, they replace the task, which has failed permanently."""
+    slot: Slot | None = None
+    """The task's slot, if the sender must be able to tell a task that has moved from one that is gone."""
+
+
+class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
+    """Records that an attempt with side effects is about to start, or renews the lease of one that is running."""
+
+    task_id: str
+    revision: int
+    """The attempt starts only if the task's row still has this revision."""
+    attempt_id: int
+    due_ms: int
+    """The end of the lease."""
+    slot: Slot | None = None
+    """See `Postpone.slot`."""
 
 
 class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
@@ -289,7 +315,7 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
 
 
 class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Lets a restored cluster send outbound HTTP requests again. It does not increment the revision."""
+    """Lets a restored cluster run activities and send HTTP requests again. It does not increment the revision."""
 
 
 class SetFence(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
@@ -368,6 +394,7 @@ TaskCommand: TypeAlias = RetryTask | CancelTask
 Command: TypeAlias = (
     Commit
     | Postpone
+    | StartAttempt
     | Sweep
     | EnableOutbound
     | SetFence

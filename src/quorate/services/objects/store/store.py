@@ -57,6 +57,7 @@ from quorate.services.objects.store.commands import (
     RetryTask,
     SetFence,
     SourceState,
+    StartAttempt,
     StoredTask,
     Sweep,
     Task,
@@ -82,6 +83,7 @@ from quorate.services.objects.store.snapshot import (
 from quorate.services.objects.store.task_index import (
     is_dead_letter,
     marker_of,
+    owner_of,
     place_tasks,
     slots_of,
     task_key,
@@ -168,7 +170,7 @@ class ObjectsStore:
         self.results = ResultCache()
         self.tasks = TaskTable()
         self.outbound_paused = False
-        """Set by a restore or recovery. No outbound HTTP request is sent until an `EnableOutbound`."""
+        """Set by a restore or recovery. No activity or outbound HTTP request starts until an `EnableOutbound`."""
         self.outbound_resumed = False
         """Whether an `EnableOutbound` was applied since the last restore or shard recovery."""
         self.fence = SchemaFence()
@@ -208,6 +210,8 @@ class ObjectsStore:
                 outcomes.append(self._commit(command, future_limit_key))
             elif isinstance(command, Postpone):
                 outcomes.append(self._postpone(command))
+            elif isinstance(command, StartAttempt):
+                outcomes.append(self._start_attempt(command))
             elif isinstance(command, Sweep):
                 outcomes.append(self._sweep(command))
                 future_limit_key = self._future_limit_key()
@@ -326,14 +330,28 @@ class ObjectsStore:
         self.results.add(commit.results, revision, self.time_ms)
         if self.recent_writes.is_recording and commit.writes:
             self.recent_writes.add(revision, [write[0] for write in commit.writes])
+        orphans = self._orphaned_predecessors(commit) if commit.completed_tasks else ()
         for task_id in commit.completed_tasks:
             self.tasks.remove(task_id.encode())
         budget = SWEEP_BATCH_SIZE
         for key in commit.deleted:
             budget -= self.tasks.cancel_owned(key, revision, budget)
         for index, task in enumerate(commit.tasks):
-            self.tasks.add(task, task_key(self.time_ms, revision, index, self.shard), revision)
+            key = task_key(self.time_ms, revision, index, self.shard)
+            if task.predecessor:
+                is_owner_deleted = task.predecessor in orphans or owner_of(task) in commit.deleted
+                self.tasks.add_successor(task, key, revision, is_owner_deleted=is_owner_deleted)
+            else:
+                self.tasks.add(task, key, revision)
+            if self.outbound_paused and (commit.completed_tasks or not commit.results):
+                # A restored task or prepared transaction may be repeating what it did in the lost history.
+                self.tasks.mark_possibly_started(key, revision)
         return revision
+
+    def _orphaned_predecessors(self, commit: Commit) -> list[bytes]:
+        """Return the completed tasks whose object was deleted, which the node that ran them may not have known."""
+        keys = [task.predecessor for task in commit.tasks if task.predecessor]
+        return [key for key in keys if (task := self.tasks.find(key)) is not None and task.spec.is_orphan]
 
     # --- two-phase commit --------------------------------------------------------------------
 
@@ -424,22 +442,57 @@ class ObjectsStore:
         rows: list[Task] = []
         for key in keys:
             if (task := self.tasks.find(key)) is not None:
-                self._update_task(key, task, msgspec.structs.replace(task, role=TaskRole.MARKED))
+                self._update_task(key, msgspec.structs.replace(task, role=TaskRole.MARKED))
                 rows.append(marker_of(task))
         if rows:
             self._write(Commit((), tasks=tuple(rows)))
 
-    def _postpone(self, command: Postpone) -> ApplyResult:
-        key = command.task_id.encode()
+    def _find_owned_task(self, command: Postpone | StartAttempt) -> StoredTask | Aborted:
+        key, ownership = command.task_id.encode(), self.ownership
         task = self.tasks.get_pending(key)
-        if task is None:
-            return Aborted(AbortReason.TASK_NOT_PENDING, key)
-        if not self.ownership.owns_all and not self.ownership.owns(slot := task_slot(task)):
+        slot = command.slot if task is None else task_slot(task)
+        if slot is not None and not ownership.owns(slot):
             return Aborted(AbortReason.WRONG_SHARD, key, slot)
-        spec = msgspec.structs.replace(task.spec, due_ms=command.due_ms)
-        attempts, failure = task.attempts + command.is_failure, command.failure or task.failure
-        postponed = msgspec.structs.replace(task, spec=spec, attempts=attempts, failure=failure)
-        return self._update_task(key, task, postponed)
+        return Aborted(AbortReason.TASK_NOT_PENDING, key) if task is None else task
+
+    def _start_attempt(self, command: StartAttempt) -> ApplyResult:
+        key, task = command.task_id.encode(), self._find_owned_task(command)
+        if isinstance(task, Aborted):
+            return task
+        if task.attempt_id != command.attempt_id:
+            is_unchanged = not task.attempt_id and self.tasks.revision_of(key) == command.revision
+            if not is_unchanged or self.outbound_paused or self.locks.is_task_locked(task):
+                return Aborted(AbortReason.TASK_NOT_PENDING, key)
+        spec = msgspec.structs.replace(task.spec, due_ms=max(command.due_ms, task.spec.due_ms))
+        return self._update_task(key, msgspec.structs.replace(task, spec=spec, attempt_id=command.attempt_id))
+
+    def _postpone(self, command: Postpone) -> ApplyResult:
+        key, task = command.task_id.encode(), self._find_owned_task(command)
+        if isinstance(task, Aborted):
+            return task
+        if task.attempt_id != command.attempt_id:
+            return Aborted(AbortReason.TASK_NOT_PENDING, key)
+        if command.successors:
+            return self._replace_failed_task(task, command)
+        postponed = msgspec.structs.replace(
+            task,
+            spec=msgspec.structs.replace(task.spec, due_ms=command.due_ms),
+            attempts=task.attempts + command.is_failure,
+            failure=command.failure or task.failure,
+            attempt_id=0,
+            outcome_unknown=task.outcome_unknown or command.outcome_unknown,
+        )
+        return self._update_task(key, postponed)
+
+    def _replace_failed_task(self, task: StoredTask, command: Postpone) -> ApplyResult:
+        """Add the successors of a task that has failed permanently. The next run of a cron task shows the error."""
+        commit = Commit((), tasks=command.successors, completed_tasks=(command.task_id,), slot=task_slot(task))
+        result = self._commit(commit, b"")
+        key = self.tasks.find_replaced(task) or b""
+        if isinstance(result, int) and command.failure is not None and (next_run := self.tasks.find(key)) is not None:
+            failure = msgspec.structs.replace(command.failure, is_permanent=False)
+            self.tasks.update(key, msgspec.structs.replace(next_run, failure=failure), result)
+        return result
 
     def _change_task(self, command: TaskCommand) -> ApplyResult:
         """Retry or cancel a task. Locks do not matter, because `Resolve` looks up the tasks that it replaces."""
@@ -452,16 +505,20 @@ class ObjectsStore:
         if isinstance(command, CancelTask):
             self.revision += 1
             self.tasks.remove(key)
-        elif task.failure is not None:
+        elif task.failure is not None and not task.attempt_id:
             spec = msgspec.structs.replace(task.spec, due_ms=min(task.spec.due_ms, self.time_ms))
+            if spec.callback_of and spec.is_orphan:
+                if self.objects.get(task.origin) is None:
+                    return Aborted(AbortReason.CONFLICT, task.origin)  # A callback must not recreate its object.
+                spec = msgspec.structs.replace(spec, is_orphan=False)
             failure = msgspec.structs.replace(task.failure, is_permanent=False)
             attempts = 0 if is_dead_letter(task) else task.attempts
-            self._update_task(key, task, msgspec.structs.replace(task, spec=spec, attempts=attempts, failure=failure))
+            self._update_task(key, msgspec.structs.replace(task, spec=spec, attempts=attempts, failure=failure))
         return self.revision
 
-    def _update_task(self, key: bytes, old: StoredTask, new: StoredTask) -> int:
+    def _update_task(self, key: bytes, new: StoredTask) -> int:
         self.revision += 1
-        self.tasks.update(key, old, new, self.revision)
+        self.tasks.update(key, new, self.revision)
         return self.revision
 
     # --- slot moves (see `slot_moves`) -------------------------------------------------------
@@ -717,6 +774,8 @@ class ObjectsStore:
                 row = self.objects.get(key)
                 assert row is not None
                 self.objects.put(key, self.revision, row[1])
+        for key in self.tasks.rows.keys(b"", None, len(self.tasks)):
+            self.tasks.mark_possibly_started(key, self.revision)
 
     def take_over(self, shard_map: ShardMap) -> None:
         """Make this empty store the owner of its shard's slots, in place of one that a partial backup lacks."""

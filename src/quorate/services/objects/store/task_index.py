@@ -12,21 +12,26 @@ A task that has failed permanently is a *dead letter*. It keeps its row, so snap
 like any task, but it is in no queue. It also keeps its name and its owner. Otherwise, a retry could run a timer that
 the application has since cancelled or replaced. The marker of a dead letter is *dormant*: it stays in its queue, so
 that it is removed some time after the dead letter, but it does not keep its shard awake.
+
+Deleting an object cancels its timers and its calls to itself, but never discards a result. Its callbacks, and its other
+tasks that have one, become *orphans*. An orphaned callback is a dead letter, even if the object is created again.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
-from quorate.objects.protocol.messages import TaskSpec, outbound_host
+from quorate.objects.protocol.messages import TaskSpec, activity_name
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows
 from quorate.services.objects.store.commands import (
     TIMESTAMP_BYTES,
+    AttemptFailure,
     Commit,
     StoredTask,
     Task,
@@ -38,11 +43,10 @@ from quorate.services.objects.store.commands import (
 )
 
 CALL_QUEUE: Final = ""
-"""The queue of calls and transactions. Outbound requests have one queue for each host, which is named after it, so that
-an unresponsive server delays only its own requests.
+"""The queue of calls and transactions. Each activity and each host of outbound requests has an *outbound queue* of its
+own, so that an unresponsive server delays only the tasks that need it.
 """
-OUTBOUND_SCHEMES: Final = ("http://", "https://")
-"""The URL prefixes that identify an outbound HTTP request."""
+_AUTHORITY: Final = re.compile(r"https?://(?:[^/?#]*@)?([^/?#]*)")
 MARKER_DELAY_MS: Final = 5_000
 """A marker is due this long after its task, which has normally removed it by then."""
 
@@ -54,7 +58,7 @@ class TaskIndex:
         "_by_due_time",
         "_by_name",
         "_by_owner",
-        "_hosts",
+        "_outbound_queues",
         "dead_letters",
         "dormant_marker_count",
         "outbound_count",
@@ -64,14 +68,14 @@ class TaskIndex:
     def __init__(self) -> None:
         self._by_due_time: dict[str, SortedKeys] = {}
         """For each queue that is not empty, the due time of each task followed by its id."""
-        self._hosts = SortedKeys()
-        """For each queue of outbound requests, its earliest due time followed by its name."""
+        self._outbound_queues = SortedKeys()
+        """For each outbound queue, its earliest due time followed by its name."""
         self.outbound_count = 0
-        """The number of pending outbound HTTP requests."""
+        """The number of pending activities and outbound HTTP requests."""
         self._by_name: dict[bytes, bytes] = {}
         """Maps each `name_key` to the id of the task."""
         self._by_owner = SortedKeys()
-        """Tasks that a deletion would cancel, by owner and then by the revision that created them."""
+        """Tasks that a deletion would cancel or orphan, by owner and then by the revision that created them."""
         self.unmarked = SortedKeys()
         """The ids of the tasks that need a marker before a slot can move."""
         self.dead_letters = SortedKeys()
@@ -105,17 +109,17 @@ class TaskIndex:
                 self.unmarked.remove(key)
 
     def _update_queue(self, task: Task, key: bytes, *, is_added: bool) -> None:
-        host = outbound_host(task.spec.url)
-        if (queue := self._by_due_time.get(host)) is None:
-            queue = self._by_due_time[host] = SortedKeys()
-        elif host:
-            self._hosts.remove(_host_key(host, queue))
+        name = queue_of(task.spec)
+        if (queue := self._by_due_time.get(name)) is None:
+            queue = self._by_due_time[name] = SortedKeys()
+        elif name:
+            self._outbound_queues.remove(_queue_key(name, queue))
         (queue.add if is_added else queue.remove)(due_key(task, key))
         if not len(queue):
-            del self._by_due_time[host]
-        elif host:
-            self._hosts.add(_host_key(host, queue))
-        if host:
+            del self._by_due_time[name]
+        elif name:
+            self._outbound_queues.add(_queue_key(name, queue))
+        if name:
             self.outbound_count += 1 if is_added else -1
 
     def load(self, rows: Rows) -> None:
@@ -134,9 +138,11 @@ class TaskIndex:
         start = _owned_key(owner, 0)
         return [key[len(start) :] for key in self._by_owner.take(start, _owned_key(owner, revision), limit)]
 
-    def due_hosts(self, now_ms: int, limit: int) -> list[str]:
-        """Return the queues of up to `limit` hosts for which a request is due, the oldest request first."""
-        return [key[TIMESTAMP_BYTES:].decode() for key in self._hosts.take(b"", time_prefix(now_ms + 1), limit)]
+    def due_outbound_queues(self, now_ms: int, limit: int) -> list[str]:
+        """Return up to `limit` outbound queues in which a task is due, the oldest task first."""
+        return [
+            key[TIMESTAMP_BYTES:].decode() for key in self._outbound_queues.take(b"", time_prefix(now_ms + 1), limit)
+        ]
 
     def due(self, now_ms: int, limit: int, queue: str, after: bytes) -> list[bytes]:
         """Return the keys of up to `limit` due tasks in a queue, oldest first."""
@@ -145,8 +151,16 @@ class TaskIndex:
         return [key[TIMESTAMP_BYTES:] for key in keys.take(after + b"\0", time_prefix(now_ms + 1), limit)]
 
 
-def _host_key(host: str, queue: SortedKeys) -> bytes:
-    return queue.take(b"", None, 1)[0][:TIMESTAMP_BYTES] + host.encode()
+def _queue_key(name: str, queue: SortedKeys) -> bytes:
+    return queue.take(b"", None, 1)[0][:TIMESTAMP_BYTES] + name.encode()
+
+
+def queue_of(spec: TaskSpec) -> str:
+    """Return a task's queue: `CALL_QUEUE`, the URL of an activity, or `//` with the host and any port of a request."""
+    if activity_name(spec.url):
+        return spec.url
+    match = _AUTHORITY.match(spec.url)
+    return CALL_QUEUE if match is None else f"//{match[1].lower()}"
 
 
 def is_dead_letter(task: Task) -> bool:
@@ -158,11 +172,30 @@ def _has_failed_permanently(task: Task) -> bool:
 
 
 def owner_of(task: Task) -> bytes:
-    """Return the key of the object whose deletion cancels the task, or an empty key."""
+    """Return the key of the object whose deletion cancels or orphans the task, or an empty key."""
+    if task.spec.is_orphan:
+        return b""
+    if task.spec.has_callbacks():
+        return task.origin
     if task.role is not TaskRole.PLAIN:
         return b"" if task.role is TaskRole.MARKED else task.origin
     owner = task.spec.owner(parse_object_key(task.origin) if task.origin else None)
     return b"" if owner is None else object_key(owner)
+
+
+def after_deletion(task: StoredTask) -> StoredTask | None:
+    """Return the orphan that remains of a task after its owner was deleted, or None if the task is cancelled."""
+    spec = task.spec
+    orphan = msgspec.structs.replace(task, spec=msgspec.structs.replace(spec, is_orphan=True, cron=""))
+    if spec.callback_of:
+        error = (
+            "ObjectNotFound: the object was deleted before this callback ran; to deliver it, create the object first"
+        )
+        return msgspec.structs.replace(orphan, failure=AttemptFailure(error, spec.due_ms, is_permanent=True))
+    if not spec.has_callbacks():
+        return None
+    may_have_started = task.attempt_id or task.outcome_unknown
+    return orphan if may_have_started or spec.owner(parse_object_key(task.origin)) is None else None
 
 
 def name_key(task: Task) -> bytes:

@@ -18,10 +18,12 @@ from quorate.services.objects.store.commands import (
 from quorate.services.objects.store.task_index import (
     CALL_QUEUE,
     TaskIndex,
+    after_deletion,
     creation_revision,
     due_key,
     is_dead_letter,
     owner_of,
+    queue_of,
     task_slot,
 )
 
@@ -33,7 +35,7 @@ class TaskTable:
         self.rows = Table()
         """Maps task ids to encoded `StoredTask`s."""
         self.deletions = Table()
-        """The deleted objects that had too many tasks to remove in one command. Those tasks count as cancelled."""
+        """The deleted objects that had too many tasks to remove in one command. `find` accounts for them."""
         self.index: Final = TaskIndex()
         """An index over `rows`."""
 
@@ -52,7 +54,7 @@ class TaskTable:
             return None
         task = msgspec.msgpack.decode(row[1], type=StoredTask)
         deletion = self.deletions.get(owner_of(task)) if len(self.deletions) else None
-        return None if deletion is not None and creation_revision(key) < deletion[0] else task
+        return after_deletion(task) if deletion is not None and creation_revision(key) < deletion[0] else task
 
     def is_pending(self, key: bytes) -> bool:
         """Return whether a task is pending. `rows` also holds dead letters, and cancelled tasks before a `Sweep`."""
@@ -78,9 +80,11 @@ class TaskTable:
 
     def due_position(self, key: bytes) -> bytes:
         """Return the position of a task, which may be cancelled, in its queue."""
-        row = self.rows.get(key)
-        assert row is not None
-        return due_key(msgspec.msgpack.decode(row[1], type=Task), key)
+        return due_key(self._decode_row(key), key)
+
+    def revision_of(self, key: bytes) -> int:
+        """Return the revision at which a task last changed, or 0 if it has no row."""
+        return 0 if (row := self.rows.get(key)) is None else row[0]
 
     # --- changes -----------------------------------------------------------------------------
 
@@ -93,22 +97,39 @@ class TaskTable:
         self.rows.put(key, revision, msgspec.msgpack.encode(task))
         self.index.add(task, key)
 
-    def update(self, key: bytes, old: StoredTask, new: StoredTask, revision: int) -> None:
-        self.index.remove(old, key)
+    def add_successor(self, task: Task, key: bytes, revision: int, *, is_owner_deleted: bool) -> None:
+        """Add the callback or the next run of a task that has just ended."""
+        successor = StoredTask(task.spec, task.origin, 0, task.slot, task.role)
+        if (remaining := after_deletion(successor) if is_owner_deleted else successor) is not None:
+            self.add(remaining, key, revision)
+
+    def update(self, key: bytes, new: StoredTask, revision: int) -> None:
+        self.index.remove(self._decode_row(key), key)
         self.rows.put(key, revision, msgspec.msgpack.encode(new))
         self.index.add(new, key)
 
     def remove(self, key: bytes) -> None:
+        self.index.remove(self._decode_row(key), key)
+        self.rows.delete(key)
+
+    def _decode_row(self, key: bytes) -> StoredTask:
         row = self.rows.get(key)
         assert row is not None
-        self.rows.delete(key)
-        self.index.remove(msgspec.msgpack.decode(row[1], type=StoredTask), key)
+        return msgspec.msgpack.decode(row[1], type=StoredTask)
+
+    def mark_possibly_started(self, key: bytes, revision: int) -> None:
+        """Record that the history which a restore or recovery has lost may have run this task's side effects."""
+        if (task := self.find(key)) is not None and queue_of(task.spec) != CALL_QUEUE:
+            self.update(key, msgspec.structs.replace(task, attempt_id=0, outcome_unknown=True), revision)
 
     def cancel_owned(self, owner: bytes, revision: int, limit: int) -> int:
-        """Cancel the tasks of an object that was deleted at `revision`. Remove up to `limit`, and return how many."""
+        """Cancel or orphan the tasks of an object deleted at `revision`. Change up to `limit`, and return how many."""
         keys = self.index.owned_by(owner, revision, limit + 1)
         for key in keys[:limit]:
-            self.remove(key)
+            if (orphan := after_deletion(self._decode_row(key))) is None:
+                self.remove(key)
+            else:
+                self.update(key, orphan, self.revision_of(key))
         if len(keys) > limit:
             self.deletions.put(owner, revision, b"")
         elif self.deletions.get(owner) is not None:
@@ -131,7 +152,7 @@ class TaskTable:
         Cancelled tasks are omitted, so `deletions` does not move.
         """
         return [
-            (key, *row)
+            (key, row[0], msgspec.msgpack.encode(task) if task.spec.is_orphan else row[1])
             for key in keys
             if (task := self.find(key)) and start <= task_slot(task) < end and (row := self.rows.get(key))
         ]

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -29,6 +30,7 @@ from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import check_batch_result
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota
+from quorate.services.objects.execution.task_outcomes import successors_of
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import FindTask, RequestBody, RunTask, TaskOutcome, TaskStatus
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
@@ -81,16 +83,26 @@ class TaskDelivery:
             Deferred: The task must be started again, if it is still pending.
         """
         slot = task_slot(task)
-        claim = (marker_of(task, TaskRole.CLAIM),) if task.role is TaskRole.MARKED else ()
         completion = Commit((), completed_tasks=(key.decode(),), slot=slot)
+        successors = partial(successors_of, key, task, start_ms=self._group.wall_ms())
+        claim: tuple[Task, ...] = ()
+        if task.role is TaskRole.MARKED:
+            # A transaction's task has no callback, but the next run of a cron task needs a new marker.
+            claim = (marker_of(task, TaskRole.CLAIM), *map(marker_of, successors(b"")))
+
+        def complete(effects: Commit, value: bytes) -> Commit:
+            tasks = successors(value) + effects.tasks
+            return msgspec.structs.replace(effects, tasks=tasks, completed_tasks=completion.completed_tasks, slot=slot)
+
         if self._store.ownership.owns(key_slot(target.key)):
-            outcome = await self._execute(target, call, claim, lambda part: _merge(part, completion))
+            outcome = await self._execute(target, call, claim, complete)
         else:
             deadline_ms = max(self._store.clock_ms, self._group.wall_ms()) + TASK_TIMEOUT_MS
             request = RunTask(target, call, claim, slot, deadline_ms)
             shard, outcome = await self._request_at(key_slot(target.key), request)
             if outcome.status is TaskStatus.DONE:
-                await self._commit(Attempt(outcome.attempt_id, slot, deadline_ms), completion, shard)
+                attempt = Attempt(outcome.attempt_id, slot, deadline_ms)
+                await self._commit(attempt, complete(completion, outcome.value), shard)
         if outcome.status is TaskStatus.ABSENT:
             # The object was deleted, which removed the marker.
             if not isinstance(await self._replica.submit(_encode(completion)), int):
@@ -166,7 +178,9 @@ class TaskDelivery:
     async def on_run_task(self, request: RunTask) -> TaskOutcome:
         attempt_id = self._group.random.randrange(0, 1 << 62).to_bytes(8) + request.call.request_id.encode()
         attempt = Attempt(attempt_id, request.primary_slot, request.deadline_ms)
-        outcome = await self._execute(request.target, request.call, request.claim, lambda part: Prepare(attempt, part))
+        outcome = await self._execute(
+            request.target, request.call, request.claim, lambda part, _: Prepare(attempt, part)
+        )
         return msgspec.structs.replace(outcome, attempt_id=attempt_id)
 
     async def on_find_task(self, request: FindTask) -> TaskOutcome | None:
@@ -186,9 +200,9 @@ class TaskDelivery:
         return self._store.tasks.find(self._store.tasks.find_replaced(task) or b"")
 
     async def _execute(
-        self, target: ObjectName, call: Call, claim: tuple[Task, ...], wrap: Callable[[Commit], Commit | Prepare]
+        self, target: ObjectName, call: Call, claim: tuple[Task, ...], wrap: Callable[[Commit, bytes], Commit | Prepare]
     ) -> TaskOutcome:
-        """Run a call on an object of this shard, and log the command that `wrap` makes of its effects."""
+        """Run a call on an object of this shard, and log the command that `wrap` makes of its effects and result."""
         store, key, slot = self._store, object_key(target), key_slot(target.key)
         term, lock = self._group.leadership.term, self._replica.call_queues.lock_objects([target])
         try:
@@ -215,10 +229,12 @@ class TaskDelivery:
             effects = Commit(reads, writes, (), (*claim, *(Task(spec, key) for spec in result.tasks)), slot=slot)
             if self._replica.quota.rejects(effects):
                 return TaskOutcome(TaskStatus.FAILED, over_quota().problem)
-            applied = await self._replica.submit(_encode(wrap(effects)), term, len(effects.tasks), effects)
+            applied = await self._replica.submit(
+                _encode(wrap(effects, result.value)), term, len(effects.tasks), effects
+            )
         finally:
             lock.release()
-        return TaskOutcome(TaskStatus.DONE if isinstance(applied, int) else TaskStatus.RETRY)
+        return TaskOutcome(TaskStatus.DONE if isinstance(applied, int) else TaskStatus.RETRY, value=result.value)
 
     async def _confirm_absent(self, claim: Task) -> TaskOutcome:
         """Confirm that a marker was removed, and is not about to be added by a transaction that is unresolved here."""
@@ -235,7 +251,3 @@ class TaskDelivery:
         future: asyncio.Future[BatchResult | None] = asyncio.get_running_loop().create_future()
         self._worker.call(target, row, (call,), lambda result: None if future.done() else future.set_result(result))
         return await future
-
-
-def _merge(effects: Commit, completion: Commit) -> Commit:
-    return msgspec.structs.replace(effects, completed_tasks=completion.completed_tasks, slot=completion.slot)

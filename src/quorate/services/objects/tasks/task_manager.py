@@ -41,6 +41,7 @@ from quorate.services.objects.store.commands import (
     TaskRole,
     parse_object_key,
 )
+from quorate.services.objects.store.store import AbortReason
 from quorate.services.objects.store.task_index import is_dead_letter, task_slot
 
 MAX_BODY_BYTES: Final = 4 << 10
@@ -112,6 +113,9 @@ class TaskAccess:
         names = [parse_object_key(task.origin).type_name]
         if (called := task.spec.owner(None)) is not None:
             names.append(called.type_name)
+        if task.spec.callback_of.startswith("/"):  # The task holds the result of a method or a transaction.
+            source = replace(task.spec, url=task.spec.callback_of).owner(None)
+            names.append("" if source is None else source.type_name)
         return not restricted or all(name in self._type_names and name not in restricted for name in names)
 
 
@@ -183,6 +187,12 @@ class TaskManager:
             else:
                 if isinstance(outcome.result, int):
                     return
+                if outcome.result is not None and outcome.result.reason is AbortReason.CONFLICT:
+                    message = (
+                        f"{object_path(task.origin)} was deleted: create it before you retry its callback {task_id}"
+                    )
+                    details = msgspec.json.encode({"arguments": [message]})
+                    raise TaskRequestError(Problem("not_found", "ObjectNotFound", message, details))
                 if outcome.result is not None:
                     await self._client.on_wrong_shard(slot, shard)
                 in_doubt = in_doubt or (outcome.result is None and outcome.rejection is None)
@@ -255,6 +265,9 @@ def _describe(key: bytes, task: StoredTask) -> TaskInfo:
         attempts=task.attempts,
         error=None if failure is None else failure.error,
         failed_at=None if failure is None else _to_datetime(failure.time_ms),
+        is_running=bool(task.attempt_id),
+        outcome_unknown=task.outcome_unknown,
+        cron=spec.cron or None,
     )
 
 

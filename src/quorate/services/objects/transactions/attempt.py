@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorate.objects.protocol.messages import (
+    ActivityResult,
     BatchResult,
     ObjectName,
     ObjectState,
-    OutboundResult,
     ReadObject,
     RunTransaction,
     TransactionResult,
@@ -118,7 +118,7 @@ class TransactionAttempt:
             raise AttemptFailed
         return None if self.exceeds_read_limit() else message
 
-    def _on_message(self, message: BatchResult | ReadObject | TransactionResult | OutboundResult | None) -> None:
+    def _on_message(self, message: BatchResult | ReadObject | TransactionResult | ActivityResult | None) -> None:
         assert message is None or isinstance(message, ReadObject | TransactionResult), message
         self._inbox.append(message)
         if self._has_message is not None and not self._has_message.done():

@@ -431,12 +431,14 @@ class TransactionExecutor:
             txn.slot,
             caller=txn.caller,
         )
+        completes_task = bool(txn.task_id) and response.problem is None
+        successors = self._call_queues.successors_of(txn.task_id, response.value) if completes_task else ()
         command = Commit(
             (*attempt.reads.items(), *attempt.remote_reads.items()),
             tuple((object_key(write.target), write.state) for write in response.writes),
             () if txn.task_id else ((txn.result_key, msgspec.msgpack.encode(cached)),),
-            tuple(Task(spec, object_key(spec.origin) if spec.origin else b"") for spec in response.tasks),
-            (txn.task_id.decode(),) if txn.task_id and response.problem is None else (),
+            successors + tuple(Task(spec, object_key(spec.origin) if spec.origin else b"") for spec in response.tasks),
+            (txn.task_id.decode(),) if completes_task else (),
             tuple(object_key(write.target) for write in response.writes if write.was_deleted),
             txn.slot,
         )

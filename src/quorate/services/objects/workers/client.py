@@ -10,6 +10,7 @@ from typing import Final, Protocol, TypeAlias
 from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
     UNKNOWN_TARGET,
+    ActivityResult,
     BatchResult,
     Call,
     CallBatch,
@@ -18,7 +19,6 @@ from quorate.objects.protocol.messages import (
     FromWorker,
     ObjectName,
     ObjectState,
-    OutboundResult,
     Problem,
     ReadObject,
     RunTransaction,
@@ -30,7 +30,7 @@ from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.common.table import Row
 
-ResponseHandler: TypeAlias = Callable[[BatchResult | ReadObject | TransactionResult | OutboundResult | None], None]
+ResponseHandler: TypeAlias = Callable[[BatchResult | ReadObject | TransactionResult | ActivityResult | None], None]
 """Receives the worker's messages for one work item, or None if the worker was restarted and the work is lost."""
 
 UserWork: TypeAlias = CallBatch | RunTransaction
@@ -158,7 +158,7 @@ class WorkerClient:
                 message = BatchResult(work.work_id, (), needs_state=True)  # No other worker has the state cached.
         self.deliver(message)
 
-    def deliver(self, message: BatchResult | ReadObject | TransactionResult | OutboundResult) -> None:
+    def deliver(self, message: BatchResult | ReadObject | TransactionResult | ActivityResult) -> None:
         """Pass a message from the worker or from the `fallback` to its handler."""
         handler = self._handlers.get(message.work_id)
         if handler is not None:
@@ -197,7 +197,7 @@ class WorkerClient:
         row: Row | None,
         calls: tuple[Call, ...],
         on_result: Callable[[BatchResult | None], None],
-        result: BatchResult | ReadObject | TransactionResult | OutboundResult | None,
+        result: BatchResult | ReadObject | TransactionResult | ActivityResult | None,
     ) -> None:
         if result is None:
             on_result(None)

@@ -14,9 +14,9 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
-from quorate.objects.protocol.messages import CallBatch, OutboundRequest, RunTransaction
+from quorate.objects.protocol.messages import CallBatch, RunTransaction
 
-Work: TypeAlias = CallBatch | RunTransaction | OutboundRequest
+Work: TypeAlias = CallBatch | RunTransaction
 MethodName: TypeAlias = tuple[str, str]
 """(class, method) for a call, or ("", name) for a transaction."""
 
@@ -24,7 +24,7 @@ MAX_BACKLOG_S: Final = 0.01
 DEFAULT_COST_S: Final = MAX_BACKLOG_S
 """The assumed cost of a method that has not run yet. It fills the backlog, so nothing else is dispatched meanwhile."""
 ASYNC_WORK_COST_S: Final = 0.0005
-"""The virtual time charged for a transaction or an outbound request."""
+"""The virtual time charged for a transaction."""
 COST_PER_BYTE_S: Final = 2e-8
 """The estimated cost of each byte of arguments and state."""
 SMOOTHING: Final = 0.2
@@ -36,7 +36,7 @@ def method_name(work: Work, call_index: int = 0) -> MethodName:
     """Return the name of the transaction, or of the method at `call_index` in a batch."""
     if isinstance(work, CallBatch):
         return work.target.type_name, work.calls[call_index].method
-    return "", work.transaction if isinstance(work, RunTransaction) else ""
+    return "", work.transaction
 
 
 class _MethodQueue:
@@ -62,8 +62,8 @@ class FairQueue:
         self._virtual_time_s = 0.0
         """The virtual start time of the most recently dispatched work."""
         self._dispatched: dict[int, tuple[_MethodQueue, int, float]] = {}
-        """Maps each dispatched work id to its method, call count and estimated cost. The cost is 0 for transactions and
-        outbound requests, which mostly wait and do not block the process.
+        """Maps each dispatched work id to its method, call count and estimated cost. The cost is 0 for transactions,
+        which mostly wait and do not block the process.
         """
         self._backlog_s = 0.0
 

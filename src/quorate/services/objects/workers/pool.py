@@ -4,7 +4,7 @@ A method cannot be interrupted, and everything sent to its process after it must
 method for too long, the two processes swap roles, and the other work moves to the new fast process. For the next
 minute, calls to that method go directly to the slow process.
 
-A `FairQueue` keeps the backlog of each process small.
+A `FairQueue` keeps the backlog of each process small. Work with side effects goes to the `ActivityPool` instead.
 
 Work that moves to the other process may be executed by both, and only one result is used. This module does not track
 which process has cached which state. Each process checks that itself, using `CallBatch.cache_tag`.
@@ -26,9 +26,11 @@ from quorate.objects.protocol.messages import (
     ObjectState,
     OutboundRequest,
     ReadObject,
+    RunActivity,
     SetSchemas,
     ToWorker,
 )
+from quorate.services.objects.workers.activity_pool import ActivityPool
 from quorate.services.objects.workers.fair_queue import FairQueue, MethodName, Work, method_name
 from quorate.services.objects.workers.supervisor import Spawn, WorkerOptions, WorkerProcess, spawn_subprocess
 
@@ -66,6 +68,7 @@ class WorkerPair:
         self._fast = _WorkerLane(options, self._on_slow_call, spawn)
         self._slow = _WorkerLane(options, self._on_slow_call, spawn)
         self._on_message: Callable[[FromWorker], None] = lambda message: None
+        self._activities: Final = ActivityPool(options, spawn, lambda result: self._on_message(result))
         self._catalogue: Catalogue | None = None
         self._schemas: SetSchemas | None = None
         self._slow_until_s: dict[MethodName, float] = {}
@@ -76,11 +79,12 @@ class WorkerPair:
 
     @property
     def is_failing(self) -> bool:
-        return self._fast.process.is_failing
+        return self._fast.process.is_failing or self._activities.is_failing
 
     async def stop(self) -> None:
         for lane in (self._fast, self._slow):
             await lane.process.stop()
+        await self._activities.stop()
 
     # --- messages from the node ------------------------------------------------------------------------
 
@@ -95,8 +99,11 @@ class WorkerPair:
                     self._fill_backlog(lane)
         elif isinstance(message, SetSchemas):
             self._schemas = message
+            self._activities.set_schemas(message)
             for lane in (self._fast, self._slow):
                 lane.process.send(message)
+        elif isinstance(message, (RunActivity, OutboundRequest)):
+            self._activities.submit(message)
         else:
             self._assign(message)
 
@@ -148,6 +155,8 @@ class WorkerPair:
         if self._catalogue is None or catalogue.digest != self._catalogue.digest:
             if self._catalogue is None:
                 self._slow.process.start_nowait(partial(self._on_process_message, self._slow))
+            if catalogue.activities:
+                self._activities.start()
             self._catalogue = catalogue
             self._fast.take_all()
             self._slow.take_all()
@@ -173,10 +182,8 @@ class WorkerPair:
         self._fast, self._slow = self._slow, stuck
         dispatched = {work for work in stuck.assigned if stuck.queue.is_dispatched(work)}
         for work in stuck.take_all():
-            # An outbound request continues in a thread.  A slow method would be routed back to the same process.
-            if work.work_id == stuck.slow_work_id or (
-                work.work_id in dispatched and (isinstance(work, OutboundRequest) or self._is_slow(work))
-            ):
+            # A slow method would be routed back to the same process.
+            if work.work_id == stuck.slow_work_id or (work.work_id in dispatched and self._is_slow(work)):
                 stuck.assigned[work.work_id] = work
             else:
                 stuck.process.send(CancelWork(work.work_id))

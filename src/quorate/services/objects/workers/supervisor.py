@@ -199,6 +199,8 @@ class WorkerProcess:
         self._has_loaded = False
         self.is_failing = False
         """Whether the last attempt to start the process and load the code has failed."""
+        self.on_exit: Callable[[str], None] = lambda reason: None
+        """Called whenever the process has ended or could not start, unless `stop` has ended it."""
 
     async def start(self, on_message: Callable[[FromWorker], None]) -> None:
         self.start_nowait(on_message)
@@ -250,6 +252,7 @@ class WorkerProcess:
                 # The system is temporarily out of processes, memory or file descriptors.
                 self._has_loaded = False
                 problem = Problem("failed", type(error).__name__, f"cannot start a worker process: {error}")
+            self.on_exit("the worker process was restarted" if problem is None else problem.message)
             if self._has_loaded:
                 backoff_s = INITIAL_BACKOFF_S
                 if problem is not None:

@@ -109,7 +109,7 @@ class ObservedStore(ObjectsStore):
     def check_state(self) -> None:
         """Compare the whole state with the other replicas'."""
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
-        queues = [CALL_QUEUE, *self.tasks.index.due_hosts(1 << 47, len(self.tasks))]
+        queues = [CALL_QUEUE, *self.tasks.index.due_outbound_queues(1 << 47, len(self.tasks))]
         due = [self.tasks.due(1 << 47, len(self.tasks), queue) for queue in queues]
         state = (
             self.revision,

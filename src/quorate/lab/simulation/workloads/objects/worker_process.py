@@ -30,6 +30,7 @@ from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.main import EXIT_CANNOT_LOAD, serve
+from quorate.objects.worker.outbound import OutboundResponse
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions
 
@@ -58,12 +59,14 @@ class ProcessBehavior:
     """Receives the events that user code passes to `SimulatedProcess.report`."""
 
 
-async def _respond_ok(request: OutboundRequest) -> int:
-    return 200
+async def _respond_ok(request: OutboundRequest) -> OutboundResponse:
+    return OutboundResponse(200)
 
 
 def simulated_worker(
-    code: UserCode, behavior: ProcessBehavior, post: Callable[[OutboundRequest], Awaitable[int]] = _respond_ok
+    code: UserCode,
+    behavior: ProcessBehavior,
+    post: Callable[[OutboundRequest], Awaitable[OutboundResponse]] = _respond_ok,
 ) -> WorkerPair:
     """Return a production worker whose processes are simulated.  `post` handles outbound HTTP requests."""
 
@@ -121,7 +124,7 @@ class SimulatedProcess:
         self,
         code: UserCode,
         behavior: ProcessBehavior,
-        post: Callable[[OutboundRequest], Awaitable[int]],
+        post: Callable[[OutboundRequest], Awaitable[OutboundResponse]],
         timeout_s: float,
         node_pipe: WorkerPipe,
     ) -> None:

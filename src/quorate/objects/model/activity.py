@@ -1,0 +1,116 @@
+"""Defines `quorate.activity`, which marks a function with side effects that objects can run as a task."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Final, TypeVar, overload
+
+from quorate.objects.model.base import ACTIVITY_ATTR, is_transaction
+from quorate.objects.protocol.messages import ActivityOptions
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+MAX_TIMEOUT_S: Final = 7 * 86_400
+MAX_CONCURRENCY: Final = 256
+
+
+@dataclass(frozen=True, slots=True)
+class ActivityInfo:
+    """Describes the attempt that an activity is running. `quorate.current_activity` returns it."""
+
+    idempotency_key: str
+    """The id of the task. It is the same for all attempts, so another system can use it to detect duplicates."""
+    attempt: int
+    """The number of this attempt, starting at 1."""
+
+
+CURRENT_ACTIVITY: Final[ContextVar[ActivityInfo]] = ContextVar("quorate_activity")
+
+
+def current_activity() -> ActivityInfo:
+    """Return the idempotency key and the attempt number of the running activity.
+
+    Raises:
+        RuntimeError: The caller is not an activity that runs as a task.
+
+    Example:
+        ```python
+        payments.charge(cents, idempotency_key=quorate.current_activity().idempotency_key)
+        ```
+    """
+    try:
+        return CURRENT_ACTIVITY.get()
+    except LookupError:
+        raise RuntimeError("current_activity() works only in an activity that later().run() has scheduled") from None
+
+
+@overload
+def activity(function: F, /) -> F: ...
+
+
+@overload
+def activity(
+    *, attempts: int | None = 5, timeout: float | timedelta = 30, concurrency: int = 16
+) -> Callable[[F], F]: ...
+
+
+def activity(
+    function: F | None = None, /, *, attempts: int | None = 5, timeout: float | timedelta = 30, concurrency: int = 16
+) -> F | Callable[[F], F]:
+    """Mark a blocking or async function as an activity, which may have side effects such as charging a card.
+
+    A method schedules it with `self.later().run(function, ...)`, and receives its result through `then`. It runs after
+    the method's commit, in another process than the methods. It may run more than once, so make it idempotent.
+
+    An `ObjectError` is a final failure, and declares that the attempt had no effect. Any other exception, a timeout or
+    a crash causes a retry, with a delay that doubles from one second to one hour.
+
+    Args:
+        function: A function with annotated parameters. Its arguments and its result must be encodable as JSON, and the
+            result is limited to 1 MiB.
+        attempts: The maximum number of attempts, including the first. `None` retries without limit.
+        timeout: Seconds or a `timedelta` that one attempt may take, up to seven days.
+        concurrency: The maximum number of attempts that run at the same time on one node, up to 256.
+
+    Returns:
+        The same function, which a test can still call directly.
+
+    Raises:
+        TypeError: The function is a generator, a method or a transaction.
+        ValueError: An option is out of range.
+
+    Example:
+        ```python
+        @quorate.activity(attempts=5, timeout=30)
+        def charge(order: str, cents: int) -> str:
+            return payments.charge(cents, idempotency_key=order).id
+        ```
+    """
+    timeout_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if attempts is not None and (type(attempts) is not int or not 1 <= attempts < 1 << 31):
+        raise ValueError(f"activity(attempts={attempts!r}): expected an integer of at least 1, or None for no limit")
+    if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= MAX_TIMEOUT_S:
+        raise ValueError(f"activity(timeout={timeout!r}): expected more than 0 and at most {MAX_TIMEOUT_S} seconds")
+    if type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY:
+        raise ValueError(f"activity(concurrency={concurrency!r}): expected an integer from 1 to {MAX_CONCURRENCY}")
+
+    def mark(function: F) -> F:
+        _check_function(function)
+        setattr(function, ACTIVITY_ATTR, ActivityOptions(attempts, float(timeout_s), concurrency))
+        return function
+
+    return mark if function is None else mark(function)
+
+
+def _check_function(function: object) -> None:
+    if not inspect.isfunction(function) or not function.__name__.isidentifier():
+        raise TypeError(f"@quorate.activity takes a function defined with `def`, and options by name, not {function!r}")
+    name = function.__qualname__
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{name}: an activity returns one result, so it cannot use `yield`")
+    if is_transaction(function) or "self" in inspect.signature(function).parameters:
+        raise TypeError(f"{name}: an activity cannot access objects, so it cannot be a method or a transaction")

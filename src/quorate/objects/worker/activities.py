@@ -1,0 +1,186 @@
+"""Runs single attempts of activities and outbound HTTP requests, and reports whether they may have taken effect.
+
+In production, this code runs in an activity process (`services.objects.workers.activity_pool`). The node decides about
+retries. Only an `ObjectError`, a 4xx response or a failure before the start proves that an attempt had no effect: a
+client library reports a lost response with an ordinary exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from quorate.common.security.outbound_policy import DestinationRefused
+from quorate.errors import ObjectError
+from quorate.objects.model.activity import CURRENT_ACTIVITY, ActivityInfo
+from quorate.objects.model.errors import SEE_LOG, problem_from_exception
+from quorate.objects.model.outbound import Secret, decode_headers
+from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
+from quorate.objects.model.reflection import RemoteFunction
+from quorate.objects.protocol.messages import (
+    MAX_RESULT_BYTES,
+    ActivityResult,
+    OutboundRequest,
+    Problem,
+    RunActivity,
+    timeout_result,
+)
+from quorate.objects.protocol.task_info import redact_url
+from quorate.objects.worker.outbound import OutboundError, OutboundResponse, check_host
+from quorate.objects.worker.threads import ActivityThreads
+
+_log = logging.getLogger(__name__)
+
+CANCELLATION_TIMEOUT_S: Final = 1.0
+"""An async activity counts as stuck if it has not ended this long after its timeout."""
+MAX_DETAILS_BYTES: Final = 64 << 10
+_RETRYABLE_STATUSES: Final = frozenset({408, 425, 429, *range(500, 1000)})
+_AMBIGUOUS_STATUSES: Final = frozenset({302, 303, *range(500, 1000)})
+"""A server may send these after it has processed the request."""
+
+
+class ActivityAttempt:
+    """One execution of a user's activity, with its timeout."""
+
+    def __init__(
+        self,
+        request: RunActivity,
+        activity: RemoteFunction,
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> None:
+        """`function` is the activity's own, unless a test has replaced it."""
+        self._request: Final = request
+        self._activity: Final = activity
+        self._call: Final = partial(function, *args, **kwargs)
+        self._is_async: Final = inspect.iscoroutinefunction(function)
+
+    async def run(self, threads: ActivityThreads | None) -> ActivityResult:
+        """Run the function in another thread, or in this one if `threads` is None."""
+        request, loop = self._request, asyncio.get_running_loop()
+        deadline_s = loop.time() + request.timeout_s
+        CURRENT_ACTIVITY.set(ActivityInfo(request.task_id, request.attempt))
+        try:
+            async with asyncio.timeout_at(deadline_s) as timeout:
+                # A function that looks blocking may still return an awaitable, for example because of a decorator.
+                started = self._start() if threads is None or self._is_async else await threads.call(self._start)
+                if isinstance(started, ActivityResult):
+                    return started
+                timeout.reschedule(deadline_s + CANCELLATION_TIMEOUT_S)
+                coroutine = self._finish(started, deadline_s - loop.time())
+                return await (coroutine if threads is None else threads.run(coroutine))
+        except TimeoutError:
+            return timeout_result(request, is_stuck=True)
+        except (MemoryError, RuntimeError) as error:
+            _log.error("cannot start a thread for the activity %s: %s", request.activity, error)
+            problem = problem_from_exception(MemoryError(), request.activity)
+            return ActivityResult(request.work_id, problem=problem, outcome_unknown=True, is_stuck=True)
+
+    def _start(self) -> ActivityResult | Awaitable[Any]:
+        try:
+            value = self._call()
+        except BaseException as error:  # user code may raise anything, including SystemExit
+            return self._fail(error)
+        return value if inspect.isawaitable(value) else self._succeed(value)
+
+    async def _finish(self, awaitable: Awaitable[Any], timeout_s: float) -> ActivityResult:
+        try:
+            async with asyncio.timeout(timeout_s) as timeout:
+                value = await awaitable
+        except GeneratorExit:
+            raise  # the coroutine is being garbage collected
+        except BaseException as error:
+            task = asyncio.current_task()
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                return timeout_result(self._request, is_stuck=False)  # The worker has already given up.
+            return timeout_result(self._request, is_stuck=False) if timeout.expired() else self._fail(error)
+        return self._succeed(value)
+
+    def _fail(self, error: BaseException) -> ActivityResult:
+        request, is_final = self._request, isinstance(error, ObjectError)
+        if not is_final:
+            _log.error("attempt %d of the activity %s failed", request.attempt, request.activity, exc_info=error)
+        problem = _limit_details(problem_from_exception(error, request.activity))
+        is_stuck = isinstance(error, MemoryError)  # The process may still hold the memory.
+        return ActivityResult(request.work_id, b"", problem, is_final, outcome_unknown=not is_final, is_stuck=is_stuck)
+
+    def _succeed(self, value: Any) -> ActivityResult:
+        request = self._request
+        if not request.needs_result:
+            return ActivityResult(request.work_id)
+        try:
+            # The result becomes the argument of a callback, so models are encoded as they are in a call.
+            encoded = encode_finite(value, encode_input)
+            if len(encoded) <= MAX_RESULT_BYTES:
+                self._activity.encode_result(value)  # checks the declared type
+            is_secret = "pydantic" in sys.modules and has_hidden_values(value)
+        except BaseException as error:  # encoding runs user code
+            _log.error("the activity %s returned an invalid result", request.activity, exc_info=error)
+            message = f"the result of {request.activity} is not JSON of its declared type; {SEE_LOG}"
+            return _unusable_result(request.work_id, Problem("failed", "InvalidResult", message))
+        if len(encoded) > MAX_RESULT_BYTES:
+            return _oversized_result(request.work_id, f"the result of {request.activity} has {len(encoded)} bytes, and")
+        return ActivityResult(request.work_id, encoded, is_secret=is_secret)
+
+
+async def send_outbound(
+    request: OutboundRequest, post: Callable[[OutboundRequest], Awaitable[OutboundResponse]]
+) -> ActivityResult:
+    """Run one attempt of the built-in activity behind `later().post()`."""
+    work_id = request.work_id
+    try:
+        check_host(request)
+        status, body = await post(request)
+    except DestinationRefused as error:
+        return ActivityResult(work_id, problem=Problem("failed", "DestinationRefused", str(error)), is_final=True)
+    except OutboundError as error:
+        problem = Problem("failed", "NoResponse", str(error))
+        return ActivityResult(work_id, problem=problem, outcome_unknown=error.may_have_arrived)
+    except (MemoryError, RuntimeError) as error:
+        # User code has left no memory for another thread.
+        _log.error("%s: cannot send the request: %s", redact_url(request.url), error)
+        problem = problem_from_exception(MemoryError(), "the request")
+        return ActivityResult(work_id, problem=problem, outcome_unknown=True, is_stuck=True)
+    # The server could repeat a secret in its response.
+    is_secret = any(isinstance(value, Secret) for value in decode_headers(request.headers).values())
+    value = _body_as_json(body)
+    if 200 <= status < 300:
+        if request.needs_result and len(value) > MAX_RESULT_BYTES:
+            return _oversized_result(work_id, "the response")
+        return ActivityResult(work_id, value if request.needs_result else b"", is_secret=is_secret)
+    details = b'{"status":%d,"body":%s}' % (status, value if len(value) <= MAX_DETAILS_BYTES else b"null")
+    problem = Problem("failed", "HTTPError", f"the server responded with status {status}", details)
+    is_final, is_unknown = status not in _RETRYABLE_STATUSES, status in _AMBIGUOUS_STATUSES
+    return ActivityResult(work_id, b"", problem, is_final, outcome_unknown=is_unknown, is_secret=is_secret)
+
+
+def _body_as_json(body: bytes) -> bytes:
+    """Return a JSON body unchanged, any other as a JSON string, and an empty one as null."""
+    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        msgspec.json.decode(body)
+        return body
+    return msgspec.json.encode(body.decode(errors="replace") or None)
+
+
+def _limit_details(problem: Problem) -> Problem:
+    details = problem.details if len(problem.details) <= MAX_DETAILS_BYTES else b"{}"
+    return msgspec.structs.replace(problem, message=problem.message[:MAX_DETAILS_BYTES], details=details)
+
+
+def _oversized_result(work_id: int, subject: str) -> ActivityResult:
+    message = f"{subject} exceeds the limit of {MAX_RESULT_BYTES} bytes: store large data elsewhere, and return its key"
+    return _unusable_result(work_id, Problem("too_large", "TooLarge", message))
+
+
+def _unusable_result(work_id: int, problem: Problem) -> ActivityResult:
+    """Fail an attempt that has taken effect. A retry would repeat the effect, only to return the same result."""
+    return ActivityResult(work_id, problem=problem, is_final=True, outcome_unknown=True)

@@ -1,0 +1,112 @@
+"""Decides what follows an attempt of a task: a retry, a dead letter, a callback, or the next run of a cron schedule.
+
+Callbacks and next runs are *successors*. They are ordinary tasks, and are added by the command that removes their
+predecessor, so a task has at most one callback. The proposer builds them, because the time of a cron run depends on the
+node's time zone database, which `apply` must not read.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.common.cron import CronSchedule
+from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Callback, Problem, TaskSpec
+from quorate.objects.protocol.task_info import TaskFailure, redact_url
+from quorate.services.objects.store.commands import AttemptFailure, Postpone, StoredTask, Task
+
+_log = logging.getLogger(__name__)
+
+INITIAL_BACKOFF_MS: Final = 1_000
+MAX_BACKOFF_MS: Final = 3_600_000
+MAX_ATTEMPTS: Final = 37
+"""The limit for calls, transactions and HTTP requests. With the backoff above, they are retried for about a day."""
+MAX_ERROR_CHARS: Final = 500
+_NEVER_MS: Final = 1 << 47
+
+
+def successors_of(
+    key: bytes, task: Task | None, value: bytes, start_ms: int, is_secret: bool = False
+) -> tuple[Task, ...]:
+    """Return the tasks that the completion of a task must add.
+
+    They must precede the tasks that it has scheduled itself, which may replace or cancel its next run.
+
+    Args:
+        key: The id of the task.
+        task: The task, or None if it is no longer pending.
+        value: Its result, as JSON.
+        start_ms: The Unix time at which the attempt began.
+        is_secret: Whether task lists must omit the result.
+    """
+    return () if task is None else _successors(key, task, task.spec.on_result, value, start_ms, is_secret)
+
+
+def record_failure(
+    key: bytes,
+    task: StoredTask,
+    problem: Problem,
+    now_ms: int,
+    max_attempts: int | None,
+    *,
+    outcome_unknown: bool = False,
+    is_secret: bool = False,
+) -> Postpone:
+    """Log a failed attempt, and return the command that retries or ends its task. Clients can read the problem."""
+    spec, attempts, is_unknown = task.spec, task.attempts + 1, task.outcome_unknown or outcome_unknown
+    error, target = f"{problem.name}: {problem.message}"[:MAX_ERROR_CHARS], redact_url(spec.url)
+    delay_ms = min(INITIAL_BACKOFF_MS << min(task.attempts, 32), MAX_BACKOFF_MS)
+    retry = Postpone(key.decode(), now_ms + delay_ms, True, AttemptFailure(error, now_ms), task.attempt_id, is_unknown)
+    if (max_attempts is None or attempts < max_attempts) and retry.due_ms < _next_run_ms(spec, now_ms):
+        _log.info("task %s will be retried in %d s: %s", target, delay_ms // 1000, error)
+        return retry
+    if spec.on_error is None and spec.cron:
+        _log.error("giving up on this run of the cron task %s: %s", target, error)
+    elif spec.on_error is None:
+        _log.error("giving up on task %s, which becomes dead letter %s: %s", target, key.decode(), error)
+    failure = TaskFailure(problem.name, problem.message, is_unknown, attempts, spec.name or None, _details_of(problem))
+    successors = _successors(key, task, spec.on_error, msgspec.json.encode(failure), now_ms, is_secret)
+    return replace(retry, due_ms=now_ms, failure=AttemptFailure(error, now_ms, True), successors=successors)
+
+
+def is_unhandled_failure(task: Task, command: Postpone) -> bool:
+    """Return whether a command ends a task that has no failure callback."""
+    return command.failure is not None and command.failure.is_permanent and task.spec.on_error is None
+
+
+def _successors(
+    key: bytes, task: Task, callback: Callback | None, value: bytes, now_ms: int, is_secret: bool
+) -> tuple[Task, ...]:
+    spec, successors = task.spec, []
+    if callback is not None:
+        body = msgspec.json.encode({callback.parameter: msgspec.Raw(value)} if callback.parameter else {})
+        headers = (HIDDEN_ARGUMENTS,) if is_secret or HIDDEN_ARGUMENTS in spec.headers else ()
+        # The predecessor's due time has passed on the leader's clock, even if this node's clock is ahead.
+        call = TaskSpec(min(spec.due_ms, now_ms), callback.path, body, headers, schema=callback.schema)
+        successors.append(Task(replace(call, callback_of=redact_url(spec.url)), task.origin, predecessor=key))
+    if spec.cron:
+        next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms))
+        successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))
+    return tuple(successors)
+
+
+def _next_run_ms(spec: TaskSpec, now_ms: int) -> int:
+    """Return the next time of a cron task. Skipping the times before `now_ms` coalesces the runs that were missed."""
+    if not spec.cron:
+        return _NEVER_MS
+    try:
+        return CronSchedule(spec.cron, spec.timezone).next_after_ms(max(now_ms, spec.due_ms))
+    except ValueError as error:  # The node that accepted the schedule may have a newer time zone database.
+        _log.error("the cron task %s will run again in one day: %s", redact_url(spec.url), error)
+        return now_ms + 86_400_000
+
+
+def _details_of(problem: Problem) -> dict[str, Any]:
+    """Return the members of the details, which are only passed on and so stay encoded."""
+    with suppress(msgspec.DecodeError, RecursionError):
+        return msgspec.json.decode(problem.details, type=dict[str, msgspec.Raw])
+    return {}
