@@ -795,6 +795,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     routing_messages.HandOver(session_id=1, step=2, work=None),
     routing_messages.HandOverResponse(session_id=1, step=2, output=None, is_running=True),
+    routing_messages.DueActivity(b"b1", 2, objects_commands.StoredTask(objects_messages.TaskSpec(3, "s4", b"b5"))),
     routing_messages.FindLeader(shard=1),
     routing_messages.FindShard(shard=1, map_version=2),
     routing_messages.ShardLocation(shard=1, replicas=(2, 3), shard_map=None),
