@@ -104,6 +104,7 @@ nav:
           - guides/objects.md
           - guides/object-transactions.md
           - guides/object-tasks.md
+          - guides/object-activities.md
           - guides/pydantic.md
           - guides/object-testing.md
           - guides/object-http.md

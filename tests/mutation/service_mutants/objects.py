@@ -173,12 +173,8 @@ MUTANTS: Final = (
         ),
         Change(
             "quorate.services.objects.workers.pool",
-            """if work.work_id == stuck.slow_work_id or (
-                work.work_id in dispatched and (isinstance(work, OutboundRequest) or self._is_slow(work))
-            ):
-""",
-            "if work.work_id == stuck.slow_work_id or (work.work_id in dispatched and isinstance(work, Outbo"
-            "undRequest)):\n",
+            " or (work.work_id in dispatched and self._is_slow(work)):",
+            ":",
         ),
     ),
     _mutant(

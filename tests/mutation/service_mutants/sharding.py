@@ -153,7 +153,7 @@ MUTANTS: Final = (
     _mutant(
         "deletion_keeps_named_task",
         "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
-        Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED else ()", "if False else ()"),
+        Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED:", "if False:"),
         Change(_STORE, "if commit.reads and self.is_marked(key) and", "if False and"),
     ),
     _mutant(

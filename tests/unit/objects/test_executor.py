@@ -487,7 +487,7 @@ def test_transaction_resubmitted_right_after_cancellation_is_executed() -> None:
     run_scenario(scenario, UserCode([Alarm, swap]))
 
 
-def test_outbound_request_that_cannot_be_sent_reports_status_zero() -> None:
+def test_outbound_request_that_cannot_be_sent_is_retried() -> None:
     async def fail(outbound: OutboundRequest) -> OutboundResponse:
         raise RuntimeError("can't start new thread")
 
@@ -495,9 +495,8 @@ def test_outbound_request_that_cannot_be_sent_reports_status_zero() -> None:
         node.worker = InlineWorker(UserCode([Alarm]), WorkerEnvironment(lambda: 0, Random(1).getrandbits, fail))
         await node.worker.start(node.received.put_nowait)
         assert isinstance(await node.received.get(), Catalogue)
-        assert await asyncio.wait_for(
-            node.request(OutboundRequest(1, "https://example.org", b"")), 1
-        ) == ActivityResult(1, 0)
+        result = await asyncio.wait_for(node.request(OutboundRequest(1, "https://example.org", b"")), 1)
+        assert isinstance(result, ActivityResult) and result.problem is not None and not result.is_final
 
     run_scenario(scenario, UserCode([Alarm]))
 

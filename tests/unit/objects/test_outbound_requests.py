@@ -210,7 +210,10 @@ def test_request_to_an_unlisted_host_becomes_a_dead_letter() -> None:
     assert row is not None
     failure = msgspec.msgpack.decode(row[1], type=StoredTask).failure
     assert failure is not None
-    assert (failure.is_permanent, failure.error) == (True, "the host b.example is not in objects.outbound_allow_list")
+    assert (failure.is_permanent, failure.error) == (
+        True,
+        "DestinationRefused: the host b.example is not in objects.outbound_allow_list",
+    )
 
 
 @pytest.mark.integration

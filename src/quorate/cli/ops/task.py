@@ -87,8 +87,8 @@ Examples:
   quorate task resume-outbound
   quorate task resume-outbound --endpoint 10.0.0.1:4181
 
-After `quorate snapshot restore` or `quorate recover`, the requests that objects schedule with later().post() are kept
-but not sent, and Consul's HTTP and TCP checks do not run. `quorate shard recover` pauses the requests of the recovered
+After `quorate snapshot restore` or `quorate recover`, the activities and HTTP requests of objects are kept
+but not run, and Consul's HTTP and TCP checks do not run. `quorate shard recover` pauses those of the recovered
 shards. `quorate status` shows how many are pending. Do not resume them in a rehearsal.
 """,
 )
@@ -150,7 +150,7 @@ def _to_row(info: TaskInfo) -> tuple[str, ...]:
     time_text = "" if time is None else f"{time:%Y-%m-%d %H:%M:%S}"
     # An error may repeat a client's input, which must not control the terminal.
     target, error = ("".join(c if c.isprintable() else " " for c in text) for text in (info.target, info.error or ""))
-    return info.id, info.state, target, str(info.attempts), time_text, error
+    return info.id, "running" if info.is_running else info.state, target, str(info.attempts), time_text, error
 
 
 def _print_json(document: object) -> None:

@@ -128,7 +128,7 @@ def test_only_the_host_of_a_url_is_shown(rest: str) -> None:
 
 
 def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 1)
+    monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 2)
     urls = "/cell/apples/renamed", "/renamed/apples/add", "/cell/apples/add", "/renamed", "/move"
     rejected = TaskSpec(0, "/move", b'{"source": "a", "to": "b", "n": 1}')
     cluster = cluster_with(*[TaskSpec(0, url, b"{}") for url in urls], rejected)

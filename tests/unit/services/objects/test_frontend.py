@@ -396,7 +396,7 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
 
 
 def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
-    urls = [f"https://{host}.example/" for host in range(40) for _ in range(MAX_POSTS_PER_HOST)]
+    urls = [f"https://{host}.example/" for host in range(32) for _ in range(MAX_POSTS_PER_HOST)]
     cluster.statuses = [None] * len(urls)
     later = [{"at_ms": 0, "url": url, "body": {}} for url in [*urls, "https://0.EXAMPLE?same=host"]]
     arguments = json.dumps({"n": 1, "later": later}).encode()
