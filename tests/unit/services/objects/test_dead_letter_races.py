@@ -150,7 +150,7 @@ def test_repeated_retries_send_one_request() -> None:
 @pytest.mark.integration
 def test_retried_dead_letter_gets_all_its_attempts_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """https://github.com/taskforcesh/bullmq/issues/2152"""
-    monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 1)
+    monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 2)
     cluster = SlowReceiver(TaskSpec(0, "/cell/apples/renamed", b"{}"))
     cluster.wait_until(lambda: list_tasks(cluster, state="failed"))
     assert change(cluster, "retry", list_tasks(cluster)[0]) is None
