@@ -35,6 +35,7 @@ from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import eventual as objects_eventual
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
+from quorate.objects.protocol.indexes import Condition, Query
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.api import ConsistencyLevel, RejectReason
@@ -74,7 +75,7 @@ _LAYOUT = layout.Layout(name="s12", records={"s13": _RECORD})
 _CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
 _SLOTS = SlotContext(start=93, end=94, context=_CONTEXT)
 _DELTA = eventual_records.ObjectDelta(key=b"b95", state=b"b96", context=_CONTEXT)
-_FENCE = schema_registry.SchemaFence(version=70, parts=(SchemaPart(71, "s72"),))
+_FENCE = schema_registry.SchemaFence(version=70, parts=(SchemaPart(71, "s72"),), indexes=(("s73", "s74"),))
 _RETIREMENT = schema_registry.Retirement(node=73, parts=(SchemaPart(74, "s75"),), timeout_ms=76)
 _PROBLEM = objects_messages.Problem("s80", "s81", "s82")
 _VIEW = eventual_views.View(voters={71: "s72"}, learners={73: "s74"})
@@ -584,7 +585,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         members={5: "s6"},
         retired=(SchemaPart(7, "s8"),),
         retirement=_RETIREMENT,
-        fence_version=9,
     ),
     _RETIREMENT,
     _FENCE,
@@ -836,7 +836,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         timeout_ms=5,
     ),
     routing_messages.ReadOutcome(result=None),
-    routing_messages.ScanKeys(start=b"b1", end=b"b2", limit=3, options=ObjectReadOptions()),
+    routing_messages.ScanKeys(start=b"b1", end=b"b2", limit=3, options=ObjectReadOptions(), query=Query("s4")),
+    Query(type_name="s1", conditions=(Condition("s2"),), order=Condition("s3"), is_descending=True, key_prefix=b"b4"),
+    Condition(index_id="s1", start=b"b2", end=b"b3"),
     routing_messages.ScannedKeys(sizes={b"b1": 2}, resume_key=b"b3", slots=((4, 5),), result=RequestResult()),
     RequestResult(value=b"b1", level=ConsistencyLevel.BOUNDED, age_ms=2, revision=3),
     ObjectReadOptions(level=ConsistencyLevel.BOUNDED, max_age_ms=1),

@@ -11,7 +11,7 @@ import inspect
 import os
 import ssl
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import (
     Any,
@@ -316,12 +316,26 @@ class AsyncObjects:
             return object_type_of(cls).from_json(key, response.body, int(response.headers.get("etag", "0").strip('"')))
 
     async def pages(
-        self, cls: type[O], *, consistency: Consistency | None = None, max_age: float | None = None
+        self,
+        cls: type[O],
+        *,
+        where: Mapping[str, Any] | None = None,
+        order_by: str | None = None,
+        prefix: str = "",
+        limit: int | None = None,
+        consistency: Consistency | None = None,
+        max_age: float | None = None,
     ) -> AsyncIterator[Sequence[O]]:
-        """Iterate over all objects of a class in key order, fetching one page at a time.
+        """Iterate over the objects of a class, or those that match a query, fetching one page at a time.
 
         Args:
             cls: The class whose objects are listed.
+            where: Conditions on indexed fields, all of which must hold. Each is a value, as in `{"status": "paid"}`,
+                or a dict of `gt`, `gte`, `lt`, `lte`, `prefix` and `null`, as in `{"cents": {"gte": 100, "lt": 500}}`.
+            order_by: An indexed field or `"key"`, with a leading `-` for descending order. The default is the first
+                field that has a range in `where`, or else the key.
+            prefix: Return only the objects whose keys start with this text.
+            limit: Return at most this many objects in total.
             consistency: The consistency level of each page, as for `get`.
             max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
 
@@ -329,25 +343,43 @@ class AsyncObjects:
             A page of objects from `AsyncObjects.pages`, or a single object from `Objects.list`.
 
         Raises:
-            Unavailable: No node could serve a page within the timeout.
+            InvalidCommand: A field has no index, or a condition is invalid.
+            Unavailable: No node could serve a page within the timeout, or a new index is not ready yet.
         """
         object_type = object_type_of(cls)
-        path: str | None = build_path(object_type.name)
-        while path is not None:
+        path: str | None = build_path(object_type.name) + _encode_query(where or {}, order_by, prefix, limit)
+        while path is not None and limit != 0:
             response = await self._read(cls, path, "", consistency, max_age)
             page = msgspec.json.decode(response.body, type=_Page)
             with _report_schema_mismatch(f"an object of {cls.__name__}"):
                 instances = [object_type.from_json(item.key, item.state, item.revision) for item in page.objects]
+            if limit is not None:
+                del instances[limit:]
+                limit -= len(instances)
             yield instances
             path = page.next
 
     async def list(
-        self, cls: type[O], *, consistency: Consistency | None = None, max_age: float | None = None
+        self,
+        cls: type[O],
+        *,
+        where: Mapping[str, Any] | None = None,
+        order_by: str | None = None,
+        prefix: str = "",
+        limit: int | None = None,
+        consistency: Consistency | None = None,
+        max_age: float | None = None,
     ) -> AsyncIterator[O]:
-        """Iterate over all objects of a class in key order, for example `async for order in shop.list(Order)`.
+        """Iterate over the objects of a class, as in `async for order in shop.list(Order, where={"status": "paid"})`.
 
         Args:
             cls: The class whose objects are listed.
+            where: Conditions on indexed fields, all of which must hold. Each is a value, as in `{"status": "paid"}`,
+                or a dict of `gt`, `gte`, `lt`, `lte`, `prefix` and `null`, as in `{"cents": {"gte": 100, "lt": 500}}`.
+            order_by: An indexed field or `"key"`, with a leading `-` for descending order. The default is the first
+                field that has a range in `where`, or else the key.
+            prefix: Return only the objects whose keys start with this text.
+            limit: Return at most this many objects in total.
             consistency: The consistency level of each page, as for `get`.
             max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
 
@@ -355,9 +387,12 @@ class AsyncObjects:
             A local copy of each object.
 
         Raises:
-            Unavailable: No node could serve a page within the timeout.
+            InvalidCommand: A field has no index, or a condition is invalid.
+            Unavailable: No node could serve a page within the timeout, or a new index is not ready yet.
         """
-        async for page in self.pages(cls, consistency=consistency, max_age=max_age):
+        async for page in self.pages(
+            cls, where=where, order_by=order_by, prefix=prefix, limit=limit, consistency=consistency, max_age=max_age
+        ):
             for instance in page:
                 yield instance
 
@@ -815,6 +850,26 @@ def _with_sorted_sets(value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(map(_with_sorted_sets, value))
     return {name: _with_sorted_sets(item) for name, item in value.items()} if type(value) is dict else value
+
+
+def _encode_query(where: Mapping[str, Any], order_by: str | None, prefix: str, limit: int | None) -> str:
+    """Return the query string for the first page of a listing. Raises `InvalidCommand`."""
+    if limit is not None and limit < 0:
+        raise InvalidCommand(f"limit={limit}: must not be negative")
+    paging = {"order_by": order_by, "prefix": prefix, "limit": limit and min(limit, 100)}
+    parameters = [(name, value) for name, value in paging.items() if value]
+    for field, condition in where.items():
+        for operator, operand in (condition if isinstance(condition, Mapping) else {"eq": condition}).items():
+            value = msgspec.to_builtins(operand, enc_hook=lambda _: [])
+            if value is None and operator == "eq":
+                parameters.append((f"{field}.null", "true"))
+            elif isinstance(value, str | int | float):
+                parameters.append((f"{field}.{operator}", value if isinstance(value, str) else str(value).lower()))
+            else:
+                raise InvalidCommand(
+                    f'{field} cannot be compared with {operand!r}: pass one value, or a range such as {{"gte": 1}}'
+                )
+    return f"?{urlencode(parameters)}" if parameters else ""
 
 
 class _PageItem(msgspec.Struct):

@@ -90,6 +90,7 @@ class ObjectBase:
     """The tasks that the current call has scheduled. The prefix avoids a collision with a field of a subclass."""
     _quorate_is_eventual: ClassVar[bool] = False
     _quorate_version: ClassVar[int] = 1
+    _quorate_indexes: ClassVar[tuple[str, ...]] = ()
     _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
     """The built-in operations ("read", "list" and "delete") that callers may not use."""
 

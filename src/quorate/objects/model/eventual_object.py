@@ -124,6 +124,11 @@ class EventualObject(ObjectBase):
                 f"{cls.__name__}: an EventualObject has no version, because its fields can be added and removed "
                 "without a migration"
             )
+        if "indexes" in kwargs:
+            raise TypeError(
+                f"{cls.__name__}: an EventualObject cannot have indexes, because its replicas may disagree about a "
+                "value; to query the class, make it a quorate.Object"
+            )
         super().__init_subclass__(**kwargs)
         prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 

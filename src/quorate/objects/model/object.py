@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Sequence
 from datetime import timedelta
 from types import FunctionType
 from typing import Any, Final, dataclass_transform
@@ -20,6 +21,8 @@ from quorate.objects.model.base import (
 )
 from quorate.objects.model.deferred_calls import TaskBuilder
 from quorate.objects.model.reflection import object_type_of
+
+_NO_UNIQUE_INDEXES: Final = "an index cannot be unique; to make a value unique, use it as the key of an object"
 
 
 @dataclass_transform(kw_only_default=True, eq_default=False)
@@ -41,6 +44,8 @@ class Object(KeyedBase):
     The class statement accepts these keyword arguments:
 
     - `version` (default 1): Increase it when stored objects no longer match the fields, and override `upgrade`.
+    - `indexes`: The fields by which `Objects.list` can select and order objects, such as `["customer", "status"]`.
+      A subclass also has the indexes of its bases.
     - `allow_read`, `allow_list` and `allow_delete`: By default, any caller can read, list and delete objects without
       calling a method. Pass `False` to forbid an operation. Forbidding reads also forbids listing. Subclasses inherit
       these three settings.
@@ -72,15 +77,19 @@ class Object(KeyedBase):
         cls,
         *,
         version: int = 1,
+        indexes: Sequence[str] = (),
         allow_read: bool | None = None,
         allow_list: bool | None = None,
         allow_delete: bool | None = None,
         **kwargs: Any,
     ) -> None:
+        if any(name.startswith("unique") for name in kwargs):
+            raise TypeError(f"{cls.__name__}: {_NO_UNIQUE_INDEXES}")
         super().__init_subclass__(**kwargs)
         if not isinstance(version, int) or version < 1:
             raise TypeError(f"{cls.__name__}: version={version!r} must be an integer of at least 1")
         cls._quorate_version = version
+        cls._quorate_indexes = _indexed_fields(cls, indexes)
         prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 
     def __init__(self, *, key: str = "", **fields: Any) -> None:
@@ -207,6 +216,17 @@ def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> 
             method = _copy_function(method)
             setattr(cls, name, method)
         setattr(method, OWNER_ATTR, cls)
+
+
+def _indexed_fields(cls: type[ObjectBase], indexes: object) -> tuple[str, ...]:
+    """Return the fields that a class or its bases index. Raises TypeError for an invalid class argument."""
+    if not isinstance(indexes, list | tuple) or not all(isinstance(name, str) for name in indexes):
+        advice = _NO_UNIQUE_INDEXES if "unique" in repr(indexes) else "a query can combine several of them"
+        raise TypeError(
+            f'{cls.__name__}: indexes={indexes!r} must be a list of field names, such as ["status"]; {advice}'
+        )
+    inherited = [name for base in cls.__bases__ if issubclass(base, ObjectBase) for name in base._quorate_indexes]
+    return tuple(dict.fromkeys([*inherited, *indexes]))
 
 
 def _disabled_operations(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> frozenset[str]:

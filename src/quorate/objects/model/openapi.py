@@ -21,6 +21,7 @@ from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
+from quorate.objects.protocol.indexes import OPERATORS, PAGING_PARAMETERS, Index
 from quorate.objects.protocol.task_info import TaskPage
 
 _RESPONSE_HEADERS: Final = (
@@ -127,6 +128,8 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
     paths: dict[str, Any] = {}
     if "list" not in object_type.disabled:
         paths[f"/{name}"] = {"get": _list_operation(name, tag, state, schemas)}
+        if not object_type.is_eventual:
+            paths[f"/{name}"]["get"]["parameters"] += _query_parameters(object_type.indexes)
     operations = {}
     if "read" in object_type.disabled:
         # The defaults would reveal the state of every object that was never written.
@@ -267,6 +270,27 @@ def _list_operation(name: str, tag: str, state: dict[str, Any], schemas: _Schema
     page = define("Page", objects={"type": "array", "items": entry}, next=next_path)
     operation = _operation(tag, f"List {tag}", f"list_{name}", page, (), schemas)
     return {**operation, "parameters": _page_parameters("objects whose keys")}
+
+
+def _query_parameters(indexes: Mapping[str, Index]) -> list[dict[str, Any]]:
+    orders = [sign + field for field in ("key", *indexes) for sign in ("", "-")]
+    order_text = (
+        "The order, which `-` reverses. The default is the first field that has a range, or else the key. In the order "
+        "of a field, `after` is the cursor in the previous page's `next`"
+    )
+    parameters: list[tuple[str, dict[str, Any], str]] = [
+        ("prefix", {"type": "string"}, "List only objects whose keys start with this text"),
+        ("order_by", {"type": "string", "enum": orders}, order_text),
+    ]
+    for field, index in indexes.items():
+        is_type = index.kind in ("string", "number", "boolean")
+        value = {"type": index.kind} if is_type else {"type": "string", "format": index.kind}
+        for operator, text in OPERATORS.items():
+            if operator != "prefix" or index.kind == "string":
+                name = field if operator == "eq" and field not in PAGING_PARAMETERS else f"{field}.{operator}"
+                schema = {"type": "boolean"} if operator == "null" else value
+                parameters.append((name, schema, f"List only objects whose `{field}` {text}"))
+    return [{"name": name, "in": "query", "schema": schema, "description": text} for name, schema, text in parameters]
 
 
 def _page_parameters(subject: str) -> list[dict[str, Any]]:

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import enum
 import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
 from functools import cached_property, partial
 from math import inf
 from types import FunctionType, NoneType, UnionType
-from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar, Union, cast, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 
@@ -39,6 +43,7 @@ from quorate.objects.model.base import (
     to_url_name,
 )
 from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
+from quorate.objects.protocol.indexes import MAX_INDEXES, Index, ValueKind, with_entries
 from quorate.objects.protocol.schema_parts import NO_SCHEMA
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
@@ -54,6 +59,16 @@ _NON_FINITE_PATTERN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 _WHOLE_FLOAT_PATTERN: Final = re.compile(rb"\d\.0(?![\deE])")
 _WHOLE_FLOAT_DECODER: Final = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.removesuffix(".0")))
 """Drops the fraction of numbers such as 3.0, and keeps the exact text of all others."""
+
+_VALUE_KINDS: Final[tuple[tuple[Any, ValueKind], ...]] = (
+    (str, "string"),
+    (bool, "boolean"),
+    (int | float | Decimal, "number"),
+    (datetime, "date-time"),
+    (date, "date"),
+    (UUID, "uuid"),
+)
+"""The types that can be indexed. A subclass precedes its base."""
 
 _OBJECT_TYPE_ATTR: Final = "_quorate_kind"
 
@@ -98,7 +113,7 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     fields: msgspec.Raw
     shared: Sequence[int] = ()
-    """See `plain_values.shared_positions`. Omitted if nothing is shared."""
+    """See `plain_values.shared_positions`. Omitted if nothing is shared, unless index entries follow."""
 
 
 class RemoteFunction:
@@ -205,6 +220,7 @@ class ObjectType(Generic[O]):
         """The type of each state field."""
         _check_attributes(cls, hints)
         self._inspect_fields()
+        self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}
         self.methods = {
             name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
         }
@@ -222,7 +238,7 @@ class ObjectType(Generic[O]):
                 )
         codec = AttributesCodec(self.hints, f"{cls.__name__}.")
         self.formats = StateFormats(codec)
-        self.declaration = f"{self.version} {codec.schema_text}"
+        self.declaration = " ".join([str(self.version), codec.schema_text, *cls._quorate_indexes])
         self.has_mutable_fields = not codec.is_immutable
         classes = [get_origin(hint) or hint for hint in walk_types(self.hints.values())]
         self.has_records = any(isinstance(item, type) and _has_fields(item) for item in classes)
@@ -243,6 +259,22 @@ class ObjectType(Generic[O]):
                 raise TypeError(
                     f"{cls.__name__}: a default value does not match the type of its field: {error}"
                 ) from error
+
+    def _define_index(self, field: str) -> Index:
+        name = self.cls.__name__
+        if (count := len(self.cls._quorate_indexes)) > MAX_INDEXES:
+            raise TypeError(f"{name} has {count} indexes, but the limit is {MAX_INDEXES}")
+        if field not in self.hints:
+            raise TypeError(
+                f"{name} has no field `{field}` to index; its fields are: {', '.join(self.hints) or 'none'}"
+            )
+        kinds = _value_kinds(self.hints[field])
+        if len(kinds) != 1 or (kind := kinds.pop()) is None:
+            raise TypeError(
+                f"{name}.{field} cannot have an index: its type must be one of str, int, float, Decimal, bool, date, "
+                "datetime and UUID, or an enum of one, and may allow None; copy the value to query into such a field"
+            )
+        return Index(f"{field} {kind} {self.version}", kind)
 
     def private_method(self, name: str) -> RemoteFunction:
         """Return a method whose name begins with `_`. Only tasks may call it.
@@ -327,10 +359,13 @@ class ObjectType(Generic[O]):
             break
         else:
             raise NewerSchema(f"{self.cls.__name__} can no longer be written with the fields that it has on this node")
-        if _FLOAT_MARKER in state and data != stored:
-            _check_finite(state)
         if len(data) > MAX_STATE_BYTES:
             raise TooLarge(len(data))
+        if self.indexes:  # They follow the size check, so that a new index never makes an object unreadable.
+            entries = {index.id: index.encode(values[name]) for name, index in self.indexes.items()}
+            data = with_entries(data, msgspec.msgpack.encode(entries))
+        if _FLOAT_MARKER in state and data != stored:
+            _check_finite(state)
         return data
 
     def decode_state(self, key: str, revision: int, data: bytes, formats: StateFormats | None = None) -> O:
@@ -516,6 +551,22 @@ def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
         origin = get_origin(hint) or hint
         if isinstance(origin, type) and _has_fields(origin) and (into_models or not is_model(origin)):
             stack += resolve_hints(origin, origin.__qualname__).values()
+
+
+def _value_kinds(hint: Any) -> set[ValueKind | None]:
+    """Return the kinds of the values that an annotation allows. None stands for those that cannot be indexed."""
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin in (Annotated, Final):
+        parts = parts[:1]
+    elif origin is Literal:
+        parts = tuple(map(type, parts))
+    elif isinstance(hint, enum.EnumType):
+        parts = tuple(type(member.value) for member in cast(Any, hint))
+    elif aliased := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
+        parts = (aliased,)
+    elif origin not in (Union, UnionType):
+        return {next((kind for base, kind in _VALUE_KINDS if isinstance(hint, type) and issubclass(hint, base)), None)}
+    return {kind for part in parts if part is not NoneType for kind in _value_kinds(part)}
 
 
 def _is_plain(hint: Any) -> bool:

@@ -30,6 +30,7 @@ from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.object import Object
 from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, function_type_hints, object_type_of
+from quorate.objects.protocol.indexes import Index
 from quorate.objects.protocol.messages import ACTIVITY_SCHEME
 from quorate.objects.protocol.schema_parts import SchemaPart, function_part_name
 
@@ -43,6 +44,8 @@ class StateSchema(msgspec.Struct, frozen=True):
     version: int
     """The class version, or 0 for an eventually consistent class, which has none."""
     has_upgrade: bool = False
+    indexes: dict[str, Index] = {}
+    """The index of each field that has one."""
 
     @property
     def name(self) -> str:
@@ -104,6 +107,7 @@ def describe_code(
             describe_state(object_type).layout,
             0 if object_type.is_eventual else object_type.version,
             any("upgrade" in vars(base) for base in object_type.cls.__mro__ if base is not Object),
+            object_type.indexes,
         )
         for name, object_type in object_types.items()
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -236,6 +236,16 @@ class Transaction:
             ```
         """
         return TaskBuilder(self._pending_tasks, delay, name, cron, timezone)
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            if name in ("list", "pages", "query"):
+                raise UnsupportedOperation(
+                    "a transaction cannot list or query objects, because it would not notice a new match: run the "
+                    "query in the client, pass the keys, and check each object again"
+                )
+            return object.__getattribute__(self, name)
 
     async def _load(self, cls: type[Object], key: str) -> _TrackedObject:
         object_type = object_type_of(cls)

@@ -17,7 +17,7 @@ from quorate.objects.protocol.messages import ACTIVITY_SCHEME, TaskSpec, activit
 NO_SCHEMA: Final = 0
 """The number of an HTTP request, and of data from a worker that was given no schemas."""
 
-_STATE_HEADERS: Final = (b"\x93", b"\x94")
+_STATE_HEADERS: Final = (b"\x93", b"\x94", b"\x95")
 
 
 class SchemaPart(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):

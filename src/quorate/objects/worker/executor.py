@@ -65,6 +65,7 @@ from quorate.objects.model.reflection import (
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, NO_ENTRIES, decode_entries, encode_changes
+from quorate.objects.protocol.indexes import READ_ENTRIES, encoded_entries
 from quorate.objects.protocol.messages import (
     ACTIVITY_SCHEME,
     ActivityResult,
@@ -337,6 +338,8 @@ class UserCodeExecutor:
     ) -> CallResult | None:
         """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
         if not call.method:
+            if call.arguments == READ_ENTRIES.arguments:
+                return CallResult(encoded_entries(cached.state))
             if not cached.is_pristine and object_type.has_records:
                 # The JSON of a record depends on more than its fields, for example on which of them were assigned.
                 cached.decode_again(object_type)

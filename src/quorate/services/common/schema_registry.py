@@ -46,6 +46,8 @@ class SchemaFence(msgspec.Struct, frozen=True, array_like=True):
 
     version: int = 0
     parts: tuple[SchemaPart, ...] = ()
+    indexes: tuple[tuple[str, str], ...] = ()
+    """The class name and id of each index that all members have. A shard rejects states without their entries."""
 
 
 class RunSchema(msgspec.Struct, frozen=True, array_like=True, tag="RunSchema"):
@@ -81,8 +83,6 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
     retired: tuple[SchemaPart, ...] = ()
     """The parts that cannot be written. New code need not read them, unless they are `unconfirmed`."""
     retirement: Retirement | None = None
-    fence_version: int = 0
-    """The version at which the parts of `fence` last changed."""
     unconfirmed: tuple[SchemaPart, ...] = ()
     """The retired parts whose data a recovery may have brought back. They must be retired again."""
 
@@ -96,13 +96,13 @@ class SchemaRegistry(msgspec.Struct, frozen=True, array_like=True):
 
     def fence(self) -> SchemaFence:
         """Return the parts for which every shard must reject commits."""
-        return SchemaFence(self.fence_version, (*self.retired, *(self.retirement.parts if self.retirement else ())))
+        return SchemaFence(self.version, (*self.retired, *(self.retirement.parts if self.retirement else ())))
 
     def with_change(self, group: int, change: SchemaChange) -> SchemaRegistry:
         """Return the next version."""
         changed = replace(self, version=self.version + 1, group=group)
         if isinstance(change, SetRetirement):
-            return replace(changed, retirement=change.retirement, fence_version=changed.version)
+            return replace(changed, retirement=change.retirement)
         members = sorted({**self.members, change.node: change.digest}.items())
         confirmed = () if self.retirement is None else self.retirement.parts
         return replace(

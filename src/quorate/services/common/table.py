@@ -80,6 +80,10 @@ class Table:
         """Return the first `limit` keys in [start, end). If `end` is None, the range has no upper bound."""
         return self._keys.take(start, end, limit)
 
+    def last_keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
+        """Return the last `limit` keys in [start, end), in descending order."""
+        return self._keys.take_last(start, end, limit)
+
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of keys in [start, end), without visiting them."""
         return self._keys.count(start, end)

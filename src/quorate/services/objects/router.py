@@ -27,6 +27,7 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import SchemaCheck, SchemaStatus
+from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
@@ -83,7 +84,7 @@ from quorate.services.objects.schemas.newer_code import NewerCodeClient, NewerCo
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.schemas.scan import PartScanner
 from quorate.services.objects.shard import ShardContext, ShardFrontend
-from quorate.services.objects.store.commands import EnableOutbound, make_result_key
+from quorate.services.objects.store.commands import EnableOutbound, make_result_key, object_key
 from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.activity_runner import ActivityRunner
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskManager, TaskQuery, TaskRequestError
@@ -277,7 +278,8 @@ class ObjectsRouter:
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> KeyPage:
         """Return a page of a class's keys after `after_key`. If a shard cannot be read, its result has a problem."""
-        return await self.lister.list(type_name, after_key, limit, read_options, timeout_s)
+        after = object_key(ObjectName(type_name, after_key)) if after_key else b""
+        return await self.lister.list(Query(type_name), after, limit, read_options, timeout_s)
 
     async def delete(
         self,

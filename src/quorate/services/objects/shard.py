@@ -41,6 +41,7 @@ from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, r
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient
+from quorate.services.objects.schemas.backfill import IndexBackfill
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, make_result_key
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
@@ -109,6 +110,9 @@ class ShardFrontend:
             self.call_queues.is_leader,
             context.settings.idempotency_retention_s * 1_000,
             lambda: context.schemas.fence,
+        )
+        self._backfill: Final = IndexBackfill(
+            self, worker, context.schemas, context.config.scheduler, self.call_queues.is_leader
         )
         self.mover: Final = SlotMover(self, context.host, context.client, context.locator, context.config.scheduler)
         self.has_capacity: Final = asyncio.Event()
@@ -286,6 +290,7 @@ class ShardFrontend:
         self.read_only_calls.stop()
         self.task_scheduler.stop()
         self.mover.stop()
+        self._backfill.stop()
         self._tasks.cancel()
 
     def on_applied(self, results: Sequence[ApplyResult], waiters: Sequence[Waiter] | None) -> None:
@@ -325,6 +330,7 @@ class ShardFrontend:
         self.resolver.tick(now_ms)
         self.task_scheduler.tick()
         self._sweeper.tick()
+        self._backfill.tick()
         has_pending_calls = self.call_queues.pending_count() or self._forwarded
         has_code = self.context.worker.catalogue is not None and not self.context.worker.is_failing()
         if has_code or not self.call_queues.is_leader() or not has_pending_calls:
@@ -344,7 +350,8 @@ class ShardFrontend:
 
     def is_idle(self) -> bool:
         has_requests = self.store.tasks.has_active() or self.call_queues.pending_count() or self._forwarded
-        return not has_requests and self.participant.is_idle() and self.resolver.is_idle() and not self.mover.is_active
+        is_rewriting = self.mover.is_active or self._backfill.is_active
+        return not has_requests and self.participant.is_idle() and self.resolver.is_idle() and not is_rewriting
 
     def stats(self) -> dict[str, int]:
         return {

@@ -48,7 +48,7 @@ class Quota:
 
     def used_bytes(self) -> int:
         store = self._store
-        data_bytes = store.objects.memory_bytes() + store.prepared.table.memory_bytes()
+        data_bytes = store.objects.memory_bytes() + store.indexes.memory_bytes + store.prepared.table.memory_bytes()
         # The index repeats parts of each row, so its data counts one and a half times.
         task_bytes = store.tasks.rows.memory_bytes() + store.tasks.rows.size_bytes // 2
         task_bytes += TASK_INDEX_BYTES * len(store.tasks.rows)

@@ -264,3 +264,7 @@ class KeyPage:
     result: RequestResult
     """Carries the session token and the consistency level, or the problem for which there are no keys."""
     has_more: bool = False
+    positions: tuple[bytes, ...] = ()
+    """The `Query.position` of each key."""
+    last_position: bytes = b""
+    """The position after which the next page starts. A query may have examined objects beyond its last match."""

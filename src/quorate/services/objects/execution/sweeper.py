@@ -1,6 +1,6 @@
 """Proposes `Sweep` commands on the leader, which delete expired request results and correct the store's clock.
 
-It also keeps the store's fence of retired schemas up to date.
+It also keeps the store's fence of retired schemas and required indexes up to date.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class Sweeper:
         if self._is_in_flight or not self._is_leader():
             return
         store, wall_ms = self._store, self._group.wall_ms()
-        if (fence := self._schema_fence()).version > store.fence.version and (fence.parts or store.fence.parts):
+        fence, logged = self._schema_fence(), store.fence
+        if fence.version > logged.version and (fence.parts or logged.parts or fence.indexes or logged.indexes):
             self._is_in_flight = True
             self._group.submit([msgspec.msgpack.encode(SetFence(fence))], [self])
             return

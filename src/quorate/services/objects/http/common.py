@@ -1,27 +1,20 @@
-"""The parts of the objects HTTP API that both consistency models share: request headers, list pages and errors."""
+"""The parts of the objects HTTP API that both consistency models share: request headers, limits and errors."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from http import HTTPStatus
-from itertools import accumulate
 from types import MappingProxyType
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 
 from quorate.net.http1.messages import Request, Response
-from quorate.net.http1.strict_input import read_query
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
 from quorate.objects.protocol.messages import Call, Problem
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
-from quorate.services.objects.eventual.requests import EventualResult
-from quorate.services.objects.execution.result import RequestResult
-from quorate.services.objects.routing.listing import MAX_PAGE_SIZE
 
 _log = logging.getLogger(__name__)
 
@@ -95,42 +88,6 @@ class CallOptions:
         self.token = _parse_token(request)
         self.consistency = request.headers.get("quorate-consistency")
         """Not validated yet, because the valid levels depend on the class."""
-
-
-class ListQuery:
-    """The class, starting point and page size of a list request."""
-
-    __slots__ = ("after", "limit", "type_name")
-
-    def __init__(self, type_name: str, request: Request) -> None:
-        """Parse the query string. Raises `RequestError` or `BadRequestError` if it is invalid."""
-        parameters = read_query(request, ("after", "limit"))
-        limit = parameters.get("limit", "100")
-        if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
-            raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
-        self.type_name = type_name
-        self.after = parameters.get("after", "")
-        self.limit = int(limit)
-
-    def next_batch(self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult]) -> Sequence[str]:
-        """Return the keys to read next, given the results so far. There are none once the page is complete."""
-        size_bytes = sum([len(state.value) for state in states])
-        return () if size_bytes >= MAX_PAGE_JSON_BYTES else keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
-
-    def encode_page(
-        self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult], has_more: bool
-    ) -> bytes:
-        """Return the response body, given the results of reading the first keys."""
-        sizes = [*accumulate([len(state.value) for state in states])]
-        count = min(len(states), bisect_left(sizes, MAX_PAGE_JSON_BYTES) + 1)
-        keys, states, has_more = keys[:count], states[:count], has_more or count < len(keys)
-        objects = [
-            {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
-            for key, state in zip(keys, states, strict=True)
-            if state.revision  # skip objects that were deleted in the meantime
-        ]
-        next_path = f"/{self.type_name}?after={quote(keys[-1], safe='')}&limit={self.limit}" if has_more else None
-        return msgspec.json.encode({"objects": objects, "next": next_path})
 
 
 def step_timeout_s(deadline_s: float) -> float:

@@ -37,12 +37,12 @@ from quorate.services.objects.http.common import (
     MAX_CONCURRENT_LISTS,
     READ_FIELDS,
     CallOptions,
-    ListQuery,
     RequestError,
     encoding_failure_response,
     problem_response,
     step_timeout_s,
 )
+from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.routing.locator import ShardLocator
 
 REPLICAS_BY_LEVEL: Final[Mapping[str, Replicas]] = MappingProxyType(
@@ -174,7 +174,7 @@ class EventualRoutes:
                     return state  # fail instead of returning an incomplete list
             observed = merge_contexts([*observed, *[part for state in results for part in state.observed]])
             states += results
-        return EventualResult(query.encode_page(page.keys, states, page.has_more), observed=observed)
+        return EventualResult(query.encode_page(page, states), observed=observed)
 
 
 def reject_replica_count(name: str, level: str) -> None:

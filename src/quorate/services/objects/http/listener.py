@@ -4,6 +4,7 @@
     POST   /place_order           run a transaction
     GET    /stock/apples          read an object's fields, or watch them with `accept: text/event-stream`
     GET    /stock                 list the objects of a class: ?after=KEY&limit=100
+    GET    /stock?items.lt=5      query by indexed fields (see `list_query`)
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
     GET    /-/tasks               list, retry and cancel tasks (see `http_tasks`)
@@ -69,7 +70,6 @@ from quorate.services.api import ConsistencyLevel, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import (
-    KeyPage,
     ObjectReadOptions,
     RequestResult,
     await_result,
@@ -83,7 +83,6 @@ from quorate.services.objects.http.common import (
     MAX_CONCURRENT_LISTS,
     READ_FIELDS,
     CallOptions,
-    ListQuery,
     RequestError,
     encoding_failure_response,
     parse_request_id,
@@ -93,10 +92,12 @@ from quorate.services.objects.http.common import (
 )
 from quorate.services.objects.http.cors import CorsPolicy, is_preflight
 from quorate.services.objects.http.eventual import EventualHost, EventualRoutes, reject_replica_count
+from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.http.tasks import TASKS_PATH, TaskRoutes
 from quorate.services.objects.http.watches import WatchRoutes, is_watch, outage_response
-from quorate.services.objects.routing.listing import weakest_consistency
+from quorate.services.objects.routing.listing import KeyLister, weakest_consistency
 from quorate.services.objects.routing.watches import WatchHub
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.tasks.task_manager import TaskManager
 from quorate.services.web import load_page
 
@@ -158,9 +159,11 @@ class RequestExecutor(EventualHost, Protocol):
         caller: str | None = None,
     ) -> RequestResult: ...
 
-    async def list(
-        self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions, timeout_s: float
-    ) -> KeyPage: ...
+    @property
+    def lister(self) -> KeyLister: ...
+
+    @property
+    def schemas(self) -> SchemaRegistrar: ...
 
     async def delete(
         self,
@@ -473,7 +476,7 @@ class HttpListener:
             _check_allowed(catalogue, parts[0], "list")
             if is_watch(request):
                 raise RequestError("invalid", f"a list cannot be watched: watch one object, at /{parts[0]}/KEY")
-            query = ListQuery(parts[0], request)
+            query = ListQuery(parts[0], request, catalogue, self._executor.schemas.has_newer_index)
             if query.type_name in catalogue.eventual:
                 return self._eventual.list(query, options)
             return self._list(query, _parse_read_options(query.type_name, options), options)
@@ -562,14 +565,16 @@ class HttpListener:
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
                 return await self._build_page(query, read_options, options.token.contexts, deadline_s)
+        except RequestError as error:
+            return problem_response(error.problem)
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
     async def _build_page(
         self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
     ) -> Response:
-        page = await self._executor.list(
-            query.type_name, query.after, query.limit, read_options, step_timeout_s(deadline_s)
+        page = await self._executor.lister.list(
+            query.selection, query.after_position, query.limit, read_options, step_timeout_s(deadline_s)
         )
         if page.result.problem is not None:
             return _to_response(page.result, contexts)
@@ -593,7 +598,7 @@ class HttpListener:
         if read_options.level is ConsistencyLevel.EVENTUAL:
             # The states may come from other replicas than the keys did.
             result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
-        return _to_response(replace(result, value=query.encode_page(page.keys, states, page.has_more)), contexts)
+        return _to_response(replace(result, value=query.encode_page(page, states)), contexts)
 
     def _require_catalogue(self, found: Catalogue | None, name: str = "") -> Catalogue:
         """Return the catalogue for a request that names this class or transaction, or raise `_NeedsOtherCatalogue`."""

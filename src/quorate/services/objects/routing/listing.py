@@ -9,6 +9,9 @@ stopped, so later ones are dropped, and the next scan resumes there.
 
 A listing is not a snapshot. Like any read that is not eventual, it waits for the prepared transactions that write in
 its range, because they may have committed. That includes those that create an object.
+
+A query works in the same way, with positions in an index in place of keys. Any write may make an object match, so a
+query waits for the prepared transactions of the whole class.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.indexes import Query, key_at
+from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.api import ConsistencyLevel
@@ -38,7 +42,8 @@ from quorate.services.objects.routing.locator import LocalShard, ShardLocator
 from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys, ScanTasks
 from quorate.services.objects.routing.reads import read_timeout
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
-from quorate.services.objects.store.commands import object_key, object_slot, parse_object_key
+from quorate.services.objects.store.commands import object_slot
+from quorate.services.objects.store.store import ObjectsStore
 
 MAX_PAGE_SIZE: Final = 1_000
 MAX_PAGE_BYTES: Final = 4 << 20
@@ -46,6 +51,10 @@ MAX_PAGE_BYTES: Final = 4 << 20
 MIN_ROWS_PER_SHARD: Final = 16
 """Each shard examines twice its share of a scan's limit plus this many rows, so one scan usually fills a page."""
 ALL_SLOTS: Final = range(SLOT_COUNT)
+SEARCH_TIME_FRACTION: Final = 0.1
+"""A query with few matches ends its page after this part of its timeout, so that it makes progress in any class."""
+INDEX_NOT_READY: Final = "IndexNotReady"
+"""The `Problem.name` for a query that has to wait for a rollout or a backfill."""
 
 
 class ScanFailed(Exception):
@@ -65,29 +74,39 @@ class KeyLister:
         client.register(ScanKeys, self._serve, needs_leader=False)
 
     async def list(
-        self, type_name: str, after_key: str, limit: int, options: ObjectReadOptions, timeout_s: float
+        self, query: Query, after: bytes, limit: int, options: ObjectReadOptions, timeout_s: float
     ) -> KeyPage:
-        """Return a page of a class's keys after `after_key`, or a page without keys whose result has a problem."""
-        start: bytes | None = object_key(ObjectName(type_name, after_key)) + (b"\0" if after_key else b"")
-        end, limit = f"{type_name}\1".encode(), min(max(limit, 1), MAX_PAGE_SIZE)
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
-        keys: list[str] = []
+        """Return a page of the keys that follow a position, or a page without keys whose result has a problem."""
+        start, end = query.key_range() if query.order is None else (query.order.start, query.order.end)
+        if after:
+            start, end = (start, min(end, after)) if query.is_descending else (max(start, after + b"\0"), end)
+        selection = query if query.conditions or query.is_descending else None
+        limit = min(max(limit, 1), MAX_PAGE_SIZE)
+        clock_s = asyncio.get_running_loop().time
+        deadline_s = clock_s() + timeout_s
+        positions: dict[str, bytes] = {}
         results: list[RequestResult] = []
-        budget_bytes = MAX_PAGE_BYTES
-        while start is not None and len(keys) < limit and budget_bytes > 0:
+        budget_bytes, has_more = MAX_PAGE_BYTES, True
+        while has_more and len(positions) < limit and budget_bytes > 0:
+            if selection is not None and results and clock_s() > deadline_s - timeout_s * (1 - SEARCH_TIME_FRACTION):
+                after = end if query.is_descending else start[:-1]
+                break
             try:
-                scanned = await self.scan(ScanKeys(start, end, limit - len(keys), options), deadline_s)
+                scanned = await self.scan(ScanKeys(start, end, limit - len(positions), options, selection), deadline_s)
             except ScanFailed as failure:
                 return KeyPage((), failure.result)
             results.append(scanned.result)
-            start = scanned.resume_key
-            for key, size_bytes in scanned.sizes.items():
-                if len(keys) == limit or budget_bytes <= 0:
-                    start = key
+            has_more = scanned.resume_key is not None
+            if scanned.resume_key is not None:
+                start, end = (start, scanned.resume_key) if query.is_descending else (scanned.resume_key, end)
+            for position, size_bytes in scanned.sizes.items():
+                if len(positions) == limit or budget_bytes <= 0:
+                    has_more = True
                     break
-                keys.append(parse_object_key(key).key)
+                positions.setdefault(key_at(position).decode(), position)
+                after = position
                 budget_bytes -= size_bytes
-        return KeyPage(tuple(keys), weakest_consistency(results), start is not None)
+        return KeyPage(tuple(positions), weakest_consistency(results), has_more, tuple(positions.values()), after)
 
     async def scan(self, request: ScanKeys, deadline_s: float, slots: range = ALL_SLOTS) -> ScannedKeys:
         """Return all keys of these slots from `request.start` up to the result's `resume_key`, in order.
@@ -96,7 +115,7 @@ class KeyLister:
             ScanFailed: The deadline, on the event loop's clock, has passed, or a shard has rejected the session.
         """
         responses: Sequence[ScannedKeys] = await self.ask_owners(request, deadline_s, slots)
-        scanned = _merge(responses, slots)
+        scanned = _merge(responses, slots, request.query is not None and request.query.is_descending)
         for response in responses:
             if response.result.problem is not None:
                 raise ScanFailed(replace(response.result, token=scanned.result.token.merge(request.options.token)))
@@ -160,17 +179,25 @@ class KeyLister:
         store, start, end, limit = shard.store, request.start, request.end, request.limit
         if (lost := check_session(store, shard.group, request.options)) is not None:
             return ScannedKeys({}, None, store.held_slots(), lost)
-        keys = store.objects.keys(start, end, limit + 1)
-        if len(keys) > limit:
-            end = keys.pop()
+        query = request.query
         if store.locks and request.options.level is not ConsistencyLevel.EVENTUAL:
+            if query is None and len(keys := store.objects.keys(start, end, limit + 1)) > limit:
+                end = keys[-1]
             # Each lock is awaited once. A transaction that is prepared later cannot have finished before this began.
-            for key in store.locks.write_locked_keys(start, end):
+            for key in store.locks.write_locked_keys(*((start, end) if query is None else query.key_range())):
                 if store.locks.is_write_locked(key):
                     await next_release(store.locks, key)
+        if query is None:
             keys = store.objects.keys(start, end, limit + 1)
             if len(keys) > limit:
                 end = keys.pop()
+            found, resume_key = {key: key for key in keys}, None if end == request.end else end
+        elif (problem := _check_indexes(store, query)) is not None:
+            return ScannedKeys({}, None, store.held_slots(), RequestResult(problem=problem))
+        else:
+            positions, last = store.indexes.scan(store.objects, query, start, end, limit)
+            found = {f"{query.type_name}\0".encode() + key_at(position): position for position in positions}
+            keys, resume_key = [*found], last if last is None or query.is_descending else last + b"\0"
         # An eventual scan may have passed the lock of a transaction that committed long ago.
         age_ms = None if store.locks and request.options.level is ConsistencyLevel.EVENTUAL else info.age_ms
         ownership = store.ownership
@@ -178,21 +205,39 @@ class KeyLister:
             # The store also holds rows that were released but not purged yet, and rows that are still being adopted.
             keys = [key for key in keys if ownership.owns(object_slot(key))]
         return ScannedKeys(
-            {key: len((store.objects.get(key) or (0, b""))[1]) for key in keys},
-            None if end == request.end else end,
+            {found[key]: len((store.objects.get(key) or (0, b""))[1]) for key in keys},
+            resume_key,
             tuple([(first, stop) for first, stop, _ in ownership.ranges()]),
             RequestResult(token=session_token(store, shard.group), level=info.level, age_ms=age_ms),
         )
+
+
+def _check_indexes(store: ObjectsStore, query: Query) -> Problem | None:
+    """Return the error for a query that would miss objects, because they have no entry in one of its indexes."""
+    for condition in query.conditions:
+        if count := store.indexes.count_missing(store.objects, query.type_name, condition.index_id):
+            is_fenced = (query.type_name, condition.index_id) in store.fence.indexes
+            reason = "is in progress" if is_fenced else "starts once every node runs the code that declares the index"
+            return Problem(
+                "unavailable",
+                INDEX_NOT_READY,
+                f"the index of {query.type_name}.{condition.index_id.split()[0]} is not ready: it lacks {count} "
+                f"objects of shard {store.shard}, and the backfill {reason}; retry later, or see the nodes' logs",
+            )
+    return None
 
 
 def _owners(ranges: Iterable[SlotRange], is_missing: bytearray) -> dict[ShardId, None]:
     return {slots.shard: None for slots in ranges if is_missing.find(1, slots.start, slots.end) >= 0}
 
 
-def _merge(responses: Sequence[ScannedKeys], slots: range) -> ScannedKeys:
-    resume_key = min([response.resume_key for response in responses if response.resume_key is not None], default=None)
+def _merge(responses: Sequence[ScannedKeys], slots: range, is_descending: bool) -> ScannedKeys:
+    first = max if is_descending else min
+    resume_key = first([response.resume_key for response in responses if response.resume_key is not None], default=None)
     sizes = {key: size_bytes for response in responses for key, size_bytes in response.sizes.items()}
-    keys = sorted([key for key in sizes if resume_key is None or key < resume_key])
+    keys = sorted(
+        [key for key in sizes if resume_key is None or (key < resume_key) != is_descending], reverse=is_descending
+    )
     result = weakest_consistency([response.result for response in responses])
     return ScannedKeys({key: sizes[key] for key in keys}, resume_key, ((slots.start, slots.stop),), result)
 

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
+from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import (
     BatchResult,
     Call,
@@ -178,6 +179,8 @@ class ScanKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
     limit: int
     """The maximum number of rows to examine."""
     options: ObjectReadOptions
+    query: Query | None = None
+    """If set, the range and the response hold positions instead of row keys, and `limit` counts matches."""
 
 
 class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
@@ -186,7 +189,9 @@ class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
     sizes: dict[bytes, int]
     """The size of each object's state, by row key."""
     resume_key: bytes | None
-    """The key from which the range was not examined, or None if all of it was."""
+    """The key from which the range was not examined, or None if all of it was. In a descending scan, the range
+    below this key was not examined.
+    """
     slots: tuple[tuple[int, int], ...]
     """The owned slots, as pairs of the first slot and the slot after the last one."""
     result: RequestResult

@@ -16,6 +16,6 @@ A recovery can bring back the data of retired parts. The running code then fails
 them, and any code that starts afterwards must be able to read the parts, or must retire them again.
 
 Start with `registrar`. `scan` finds the parts that have data, and `newer_code` hands work to a node with a later
-schema. The replicated state is in `quorate.services.common.schema_registry`, and the comparison of two schemas in
-`quorate.objects.model.schema`.
+schema. `backfill` builds and drops indexes. The replicated state is in `quorate.services.common.schema_registry`, and
+the comparison of two schemas in `quorate.objects.model.schema`.
 """

@@ -8,6 +8,8 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import RegisteredSchema, SchemaCheck, SchemaStatus
 from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, parse_schema
@@ -85,6 +87,24 @@ class SchemaRegistrar:
         schemas = [self._schemas[number - 1] for number, _ in self._newer_members()]
         return any(each.has_function(type_name, method) if method else type_name in each.classes for each in schemas)
 
+    def has_newer_index(self, type_name: str, field: str) -> bool:
+        """Return whether a member with a later schema indexes a field, even if that member is down."""
+        states = [self._schemas[number - 1].classes.get(type_name) for number, _ in self._newer_members()]
+        return any(state is not None and field in state.indexes for state in states)
+
+    def is_rolled_out(self) -> bool:
+        """Return whether all members that run code have the same schema."""
+        return len({*self._registry.members.values()}) == 1
+
+    def _common_indexes(self) -> tuple[tuple[str, str], ...]:
+        """Return the class name and id of each index that all members have."""
+        schemas = [self._schemas[self._registry.number_of(digest) - 1] for digest in self._registry.members.values()]
+        declared = [
+            {(name, index.id) for name, state in schema.classes.items() for index in state.indexes.values()}
+            for schema in schemas
+        ]
+        return tuple(sorted(set.intersection(*declared))) if declared else ()
+
     def _newer_members(self) -> list[tuple[int, NodeId]]:
         registry, own_node = self._registry, self._host.node_id
         members = [(registry.number_of(digest), node) for node, digest in registry.members.items() if node != own_node]
@@ -150,11 +170,12 @@ class SchemaRegistrar:
         registry = self._host.schema_registry()
         if registry is None or registry is self._registry or self._is_stopped:
             return
-        previous, self._registry, self.fence = self._registry, registry, registry.fence()
+        previous, self._registry = self._registry, registry
         if (registry.records, registry.unconfirmed) != (previous.records, previous.unconfirmed):
             self._schemas += [parse_schema(record.json) for record in registry.records[len(self._schemas) :]]
             self._compared = None
             self._worker.set_schemas([record.json for record in registry.records], registry.retired)
+        self.fence = replace(registry.fence(), indexes=self._common_indexes())
         # The task that has begun a retirement must be left to finish it.
         if registry.retirement is None or (registry.version, registry.retirement) != self._attempt:
             self._restart()

@@ -8,6 +8,7 @@ it writes.
 The state consists of:
 
 - `objects`, which maps a class and key to the object's state;
+- `indexes`, which orders the objects by the entries in their states (`indexes`);
 - `results`, the cached results that make retries safe (`result_cache`);
 - `tasks`, the scheduled tasks and dead letters (`task_table`);
 - `prepared` and `decisions`, the state of cross-shard transactions (`two_phase`);
@@ -30,6 +31,7 @@ from zlib import crc32
 import msgspec
 
 from quorate.common.runtime import format_version
+from quorate.objects.protocol.indexes import INDEXED_HEADER, decode_entries, encoded_entries
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.schema_registry import SchemaFence
@@ -68,6 +70,7 @@ from quorate.services.objects.store.commands import (
     parts_of,
     time_prefix,
 )
+from quorate.services.objects.store.indexes import IndexTable
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.ownership import Ownership, SlotState
 from quorate.services.objects.store.recent_writes import RecentWrites
@@ -107,10 +110,11 @@ MAX_ABORT_RECORDS: Final = 50_000
 """Above this number, `clock_ms` advances to expire the oldest. It stands still after a leader with a fast clock,
 so the records would otherwise accumulate until the correct time has caught up.
 """
+_OBJECTS_TABLE_INDEX: Final = 0
 _RESULTS_TABLE_INDEX: Final = 1
 _TASKS_TABLE_INDEX: Final = 2
 _DECISIONS_TABLE_INDEX: Final = 6
-"""The indexes of the results, and of the `tasks` and `decisions` tables, in a snapshot."""
+"""The indexes of the objects and results, and of the `tasks` and `decisions` tables, in a snapshot."""
 _ALL_SLOTS: Final = ((0, SLOT_COUNT, SlotState.OWNED),)
 EVICTION_BATCH_SIZE: Final = 16
 """One call of `apply` evicts up to this many old results, plus two for each result that it adds."""
@@ -167,6 +171,7 @@ class ObjectsStore:
         self.clock_ms = 0
         """The time against which attempts' deadlines are checked. Unlike `time_ms`, it never decreases."""
         self.objects = Table()
+        self.indexes = IndexTable()
         self.results = ResultCache()
         self.tasks = TaskTable()
         self.outbound_paused = False
@@ -175,6 +180,7 @@ class ObjectsStore:
         """Whether an `EnableOutbound` was applied since the last restore or shard recovery."""
         self.fence = SchemaFence()
         self._fenced_parts: frozenset[SchemaPart] = frozenset()
+        self._required_indexes: dict[bytes, set[str]] = {}
         self.locks: Final = LockTable()
         self.recent_writes: Final = RecentWrites()
         self.prepared = PreparedTransactions(self.locks, Table())
@@ -242,6 +248,9 @@ class ObjectsStore:
 
     def _set_fence(self, fence: SchemaFence) -> None:
         self.fence, self._fenced_parts = fence, frozenset(fence.parts)
+        self._required_indexes = {}
+        for type_name, index_id in fence.indexes:
+            self._required_indexes.setdefault(type_name.encode(), set()).add(index_id)
 
     def _future_limit_key(self) -> bytes:
         """Return the first result key whose timestamp is too far in the future to be accepted."""
@@ -316,13 +325,25 @@ class ObjectsStore:
                 return Aborted(AbortReason.CONFLICT, key)
         if self._fenced_parts and not self._fenced_parts.isdisjoint(parts_of(commit)):
             return Aborted(AbortReason.RETIRED_SCHEMA)
+        if self._required_indexes:
+            for key, state in commit.writes:
+                required = self._required_indexes.get(key.partition(b"\0")[0])
+                if required and state is not None and not decode_entries(encoded_entries(state)).keys() >= required:
+                    return Aborted(AbortReason.RETIRED_SCHEMA, key)
         return None
+
+    def _reindex(self, key: bytes, state: bytes | None) -> None:
+        """Update the indexes for an object that is about to get this state, or to be deleted."""
+        row = self.objects.get(key)
+        self.indexes.update(key, None if row is None else row[1], state)
 
     def _write(self, commit: Commit) -> int:
         """Apply a validated commit, and return its revision."""
         objects = self.objects
         self.revision = revision = self.revision + 1
         for key, state in commit.writes:
+            if self.indexes.positions or (state and state[0] == INDEXED_HEADER[0]):
+                self._reindex(key, state)
             if state is not None:
                 objects.put(key, revision, state)
             elif objects.get(key) is not None:
@@ -559,6 +580,7 @@ class ObjectsStore:
 
     def _adopt(self, part: Adopt) -> int:
         for row in part.objects:
+            self._reindex(row[0], row[2])
             self.objects.put(*row)
         for key, revision, data in part.results:
             self.results.adopt(key, revision, data, time_prefix(part.stored_ms.get(key, 0)))
@@ -580,6 +602,7 @@ class ObjectsStore:
         start, end = command.move.start, command.move.end
         for key in command.objects:
             if self.objects.get(key) is not None and start <= object_slot(key) < end:
+                self._reindex(key, None)
                 self.objects.delete(key)
         self.results.purge(command.results, command.stored_ms, start, end)
         self.tasks.purge(command.tasks, start, end)
@@ -654,6 +677,7 @@ class ObjectsStore:
         foreign = Ownership([(start, end, SlotState.OWNED) for start, end in spans])
         for key in keys(self.objects):
             if foreign.owns(object_slot(key)):
+                self._reindex(key, None)
                 self.objects.delete(key)
         stored_ms = {key[TIMESTAMP_BYTES:]: key_timestamp_ms(key) for key in keys(self.results.opaque_index)}
         for start, end in spans:
@@ -724,19 +748,21 @@ class ObjectsStore:
         return SnapshotWriter(header, tables)
 
     def restore(self) -> SnapshotLoader:
-        tasks, decisions, results = TaskTable(), Decisions(), ResultCache()
+        tasks, decisions, results, indexes = TaskTable(), Decisions(), ResultCache(), IndexTable()
         on_rows = {
+            _OBJECTS_TABLE_INDEX: indexes.load,
             _RESULTS_TABLE_INDEX: results.callers.load,
             _TASKS_TABLE_INDEX: tasks.index.load,
             _DECISIONS_TABLE_INDEX: decisions.load,
         }
-        return SnapshotLoader(partial(self._install, tasks, decisions, results), on_rows)
+        return SnapshotLoader(partial(self._install, tasks, decisions, results, indexes), on_rows)
 
     def _install(
         self,
         tasks: TaskTable,
         decisions: Decisions,
         results: ResultCache,
+        indexes: IndexTable,
         header: SnapshotHeader,
         tables: tuple[Table, ...],
     ) -> None:
@@ -745,6 +771,7 @@ class ObjectsStore:
         results.evicted, results.opaque_bytes = EvictedRanges(header.evicted), header.opaque_bytes
         results.set_horizon(header.horizon_ms)
         self.results, self.tasks = results, tasks
+        self.indexes = indexes
         self.locks.clear()
         self.prepared, self.decisions = PreparedTransactions(self.locks, prepared), decisions
         self.shard = header.shard

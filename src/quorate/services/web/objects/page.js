@@ -33,7 +33,7 @@ async function request(method, path, body) {
   const isEventual = eventualClasses.has(decodeURIComponent(path.split(/[/?]/)[1]));
   const level = $(isEventual ? "replicas" : "consistency").value;
   const headers = { "quorate-consistency": level, "quorate-token": sessionToken, ...authHeaders() };
-  let curlCommand = `curl localhost:${location.port}${path}`;
+  let curlCommand = path.includes("?") ? `curl 'localhost:${location.port}${path}'` : `curl localhost:${location.port}${path}`;
   if (method === "DELETE") curlCommand += " -X DELETE";
   if (isEventual && ["quorum", "all"].includes(level)) curlCommand += ` -H 'quorate-consistency: ${level}'`;
   if (body !== undefined) {
@@ -97,12 +97,37 @@ function callForm(title, operation, path, onDone) {
   return form;
 }
 
+// Returns the controls that query a class by its indexed fields. `onQuery` receives the query string.
+function queryForm(orders, onQuery) {
+  const select = (name, options) => make("select", { name, ariaLabel: name }, ...options.map(([value, textContent]) => make("option", { value, textContent })));
+  const operators = Object.entries({ eq: "=", gt: ">", gte: "≥", lt: "<", lte: "≤", prefix: "starts with", null: "is null" });
+  const conditions = orders
+    .filter((name) => name !== "key" && !name.startsWith("-"))
+    .map((name) => ({ name, operator: select(`${name} operator`, operators), input: make("input", { name: `where ${name}`, ariaLabel: `where ${name}` }) }));
+  const prefix = make("input", { name: "key prefix" });
+  const order = select("order by", [["", "default"], ...orders.map((name) => [name, name.replace(/^-(.*)/, "$1, descending")])]);
+  const form = make("form", { className: "query" }, ...conditions.map(({ name, operator, input }) => make("label", {}, name, make("span", {}, operator, " ", input))));
+  form.append(make("label", {}, "key prefix", prefix), make("label", {}, "order by", order), make("button", { textContent: "query" }));
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    const parameters = conditions.map(({ name, operator, input }) => [`${name}.${operator.value}`, input.value || (operator.value === "null" ? "true" : "")]);
+    onQuery(new URLSearchParams([...parameters, ["prefix", prefix.value], ["order_by", order.value]].filter(([, value]) => value)).toString());
+  });
+  return form;
+}
+
 function objectTable(section, typeName) {
   const table = make("table");
-  let after = "";
+  let firstPath = `/${typeName}?limit=20`;
+  let path = firstPath;
   async function load() {
-    const response = await request("GET", `/${typeName}?limit=20${after}`);
-    if (!response.ok) return showResponse(response);
+    const requested = path;
+    const response = await request("GET", path);
+    if (path !== requested) return;
+    if (!response.ok) {
+      table.replaceChildren(); // the previous rows may not match this query
+      return showResponse(response);
+    }
     const page = JSON.parse(response.text);
     const fields = Object.keys(resolve({ $ref: api.paths[`/${typeName}/{key}`].get.responses["200"].content["application/json"].schema.$ref }).properties ?? {});
     const rows = page.objects.map(({ key, state }) => {
@@ -112,14 +137,23 @@ function objectTable(section, typeName) {
       return make("tr", {}, make("td", {}, name), ...values);
     });
     table.replaceChildren(make("tr", {}, ...["key", ...fields].map((textContent) => make("th", { textContent }))), ...rows);
-    more.hidden = !page.next && !after;
+    more.hidden = !page.next && path === firstPath;
     more.textContent = page.next ? "next page" : "first page";
     more.onclick = () => {
-      after = page.next ? `&after=${encodeURIComponent(page.objects.at(-1)?.key ?? "")}` : "";
+      path = page.next ?? firstPath;
       load();
     };
   }
   const more = make("button", { type: "button", hidden: true });
+  const orders = api.paths[`/${typeName}`].get.parameters.find(({ name }) => name === "order_by")?.schema.enum ?? [];
+  if (orders.length > 2) {
+    const onQuery = (query) => {
+      path = firstPath = `/${typeName}?limit=20&${query}`;
+      $("last").hidden = true;
+      load();
+    };
+    section.append(queryForm(orders, onQuery));
+  }
   section.append(table, more);
   return load;
 }

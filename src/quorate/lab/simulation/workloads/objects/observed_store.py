@@ -13,6 +13,7 @@ from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import Commit
+from quorate.services.objects.store.indexes import IndexTable
 from quorate.services.objects.store.result_cache import ResultCache
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
@@ -95,11 +96,12 @@ class ObservedStore(ObjectsStore):
         tasks: TaskTable,
         decisions: Decisions,
         results: ResultCache,
+        indexes: IndexTable,
         header: SnapshotHeader,
         tables: tuple[Table, ...],
     ) -> None:
         before = self.revision, self.log_time_ms
-        super()._install(tasks, decisions, results, header, tables)
+        super()._install(tasks, decisions, results, indexes, header, tables)
         self._check_order(before)
 
     def _on_restored(self, applied_count: int) -> None:

@@ -1,0 +1,185 @@
+"""Parses the conditions, order and cursor of a list request, and builds the pages of its response."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, urlsafe_b64encode
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from itertools import accumulate
+from typing import Final
+from urllib.parse import parse_qsl, quote, urlencode
+
+import msgspec
+
+from quorate.common.serialization.layout import ROOT
+from quorate.net.http1.messages import Request
+from quorate.net.http1.strict_input import read_query
+from quorate.objects.model.schema import parse_schema
+from quorate.objects.protocol.indexes import (
+    AFTER_VALUES,
+    MAX_VALUE_BYTES,
+    NOT_NULL,
+    NULL,
+    OPERATORS,
+    PAGING_PARAMETERS,
+    Condition,
+    Index,
+    Query,
+    key_at,
+)
+from quorate.objects.protocol.messages import Catalogue
+from quorate.services.objects.eventual.requests import EventualPage, EventualResult
+from quorate.services.objects.execution.result import KeyPage, RequestResult
+from quorate.services.objects.http.common import LIST_READ_BATCH_SIZE, MAX_PAGE_JSON_BYTES, RequestError
+from quorate.services.objects.routing.listing import INDEX_NOT_READY, MAX_PAGE_SIZE
+
+_parse_schema: Final = lru_cache(maxsize=4)(parse_schema)
+_decode_fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class ListQuery:
+    """The selection, starting point and page size of a list request."""
+
+    def __init__(
+        self, type_name: str, request: Request, catalogue: Catalogue, has_newer_index: Callable[[str, str], bool]
+    ) -> None:
+        """Parse the query string. Raises `RequestError` or `BadRequestError` if it is invalid."""
+        self.type_name: Final = type_name
+        self._catalogue: Final = catalogue
+        self._has_newer_index: Final = has_newer_index
+        self._indexes: Final[dict[str, Index]] = {}
+        """The indexes that the request uses, by field."""
+        names = dict(parse_qsl(request.query, keep_blank_values=True))
+        if type_name in catalogue.eventual and (others := names.keys() - {"after", "limit"}):
+            raise RequestError(
+                "invalid",
+                f"unknown query parameter `{min(others)[:100]}`: {type_name} is eventually consistent, so it has no "
+                "indexes and takes only the query parameters after, limit; to query it, make it a quorate.Object",
+            )
+        filters = [name for name in names if name not in PAGING_PARAMETERS]
+        conditions: dict[str, Condition] = {}
+        for name in filters:
+            new = self._parse_condition(name, names[name])
+            old = conditions.get(new.index_id, new)
+            conditions[new.index_id] = Condition(new.index_id, max(old.start, new.start), min(old.end, new.end))
+        self._parameters: Final = read_query(request, (*PAGING_PARAMETERS, *filters))
+        limit = self._parameters.pop("limit", "100")
+        if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
+            raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
+        self.limit: Final = int(limit)
+        order_by, order = self._parameters.get("order_by", ""), None
+        if not order_by:
+            order = next((condition for condition in conditions.values() if not condition.is_equality), None)
+        elif order_by not in ("key", "-key"):
+            index_id = self._use_index(order_by.removeprefix("-"), "field in order_by").id
+            order = conditions.setdefault(index_id, Condition(index_id))
+        prefix = self._parameters.get("prefix", "").encode()
+        self.selection: Final = Query(type_name, (*conditions.values(),), order, order_by.startswith("-"), prefix)
+        self.after: Final = self._parameters.pop("after", "")
+        self.after_position: Final = self._parse_cursor() if self.after else b""
+
+    def _use_index(self, field: str, role: str) -> Index:
+        state = _parse_schema(self._catalogue.schema).classes[self.type_name]
+        if field in state.indexes:
+            return self._indexes.setdefault(field, state.indexes[field])
+        if self._has_newer_index(self.type_name, field):
+            message = f"the index of {state.name}.{field} is not ready until every node runs the code that declares it"
+            raise RequestError("unavailable", message, INDEX_NOT_READY)
+        if field in state.layout.records[ROOT].fields:
+            declaration = f"class {state.name}(quorate.Object, indexes={json.dumps([*state.indexes, field])})"
+            raise RequestError("invalid", f"{state.name}.{field} has no index: declare it with `{declaration}`")
+        raise RequestError(
+            "invalid",
+            f"unknown {role} `{field[:100]}`: GET /{self.type_name} takes the query parameters "
+            f"{', '.join(PAGING_PARAMETERS)}, and the fields that {state.name} declares in "
+            f"indexes={json.dumps([*state.indexes])}",
+        )
+
+    def _parse_condition(self, name: str, text: str) -> Condition:
+        field, dot, operator = name.partition(".")
+        index = self._use_index(field, "query parameter")
+        try:
+            return Condition(index.id, *_value_range(index, operator if dot else "eq", text))
+        except ValueError as error:
+            raise RequestError("invalid", f"{name[:100]}: {error}") from None
+
+    def _parse_cursor(self) -> bytes:
+        if self.selection.order is None:
+            return f"{self.type_name}\0{self.after}".encode()
+        try:
+            position = b64decode(self.after, b"-_", validate=True)
+        except ValueError:
+            position = b""
+        if not position.startswith((NULL, NOT_NULL)) or not key_at(position):
+            raise RequestError("invalid", "after: with an order by a field, use the `next` path of the previous page")
+        return position
+
+    def next_batch(self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult]) -> Sequence[str]:
+        """Return the keys to read next, given the results so far. There are none once the page is complete."""
+        size_bytes = sum([len(state.value) for state in states])
+        return () if size_bytes >= MAX_PAGE_JSON_BYTES else keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
+
+    def encode_page(self, page: KeyPage | EventualPage, states: Sequence[RequestResult | EventualResult]) -> bytes:
+        """Return the response body, given the results of reading the first keys. Raises `RequestError`."""
+        sizes = [*accumulate([len(state.value) for state in states])]
+        count = min(len(states), bisect_left(sizes, MAX_PAGE_JSON_BYTES) + 1)
+        # Objects may have been deleted or changed since their keys were listed.
+        found = [(key, state) for key, state in zip(page.keys, states[:count], strict=False) if state.revision]
+        if self._indexes:
+            matches = {position: (key, state) for key, state in found if (position := self._locate(key, state.value))}
+            found = [matches[position] for position in sorted(matches, reverse=self.selection.is_descending)]
+        objects = [{"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)} for key, state in found]
+        has_more = page.has_more or count < len(page.keys)
+        return msgspec.json.encode({"objects": objects, "next": self._next_path(page, count) if has_more else None})
+
+    def _locate(self, key: str, state: bytes) -> bytes | None:
+        """Return the position of an object with this JSON, or None if it does not match."""
+        fields, entries = _decode_fields(state), {}
+        try:
+            for field, index in self._indexes.items():
+                raw = bytes(fields[field])
+                text = msgspec.json.decode(raw) if raw.startswith(b'"') else raw.decode()
+                entries[index.id] = NULL if raw == b"null" else index.encode_text(text)
+        except (KeyError, ValueError):
+            message = f"the indexes of {self.type_name} are not ready until every node runs the same code"
+            raise RequestError("unavailable", message, INDEX_NOT_READY) from None
+        return self.selection.position(key.encode(), entries)
+
+    def _next_path(self, page: KeyPage | EventualPage, count: int) -> str:
+        after: str | bytes
+        if isinstance(page, KeyPage):
+            position = page.positions[count - 1] if count < len(page.keys) else page.last_position
+            after = key_at(position) if self.selection.order is None else urlsafe_b64encode(position)
+        else:
+            after = page.keys[count - 1]
+        parameters = {**self._parameters, "after": after, "limit": self.limit}
+        return f"/{self.type_name}?{urlencode(parameters, quote_via=quote)}"
+
+
+def _value_range(index: Index, operator: str, text: str) -> tuple[bytes, bytes]:
+    """Return the range of the encoded values that satisfy a condition. Raises `ValueError`."""
+    if operator not in OPERATORS:
+        raise ValueError(f"unknown operator; the operators are {', '.join(OPERATORS)}")
+    if operator == "null":
+        if text not in ("true", "false"):
+            raise ValueError(f"expected true or false, not {text[:80]!r}")
+        return (NULL, NULL + b"\1") if text == "true" else (NOT_NULL, AFTER_VALUES)
+    if operator == "prefix" and index.kind != "string":
+        raise ValueError(f"only a string has a prefix, and this field is a {index.kind}")
+    limit_bytes = MAX_VALUE_BYTES if index.kind == "string" else MAX_VALUE_BYTES // 2  # A number grows when encoded.
+    if (size_bytes := len(text.encode())) > limit_bytes:
+        raise ValueError(
+            f"the value has {size_bytes} bytes, but the limit is {limit_bytes}: index a hash of it instead"
+        )
+    value = index.encode_text(text)
+    successor = value + b"\1"
+    return {
+        "eq": (value, successor),
+        "gt": (successor, AFTER_VALUES),
+        "gte": (value, AFTER_VALUES),
+        "lt": (NOT_NULL, value),
+        "lte": (NOT_NULL, successor),
+        "prefix": (value, value + b"\xff"),
+    }[operator]

@@ -1,0 +1,126 @@
+"""Tests queries through the clients and HTTP, against a test server."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import json
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate import crdt
+from tests.support.objects.http_api import RawHttpClient
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+class Status(enum.Enum):
+    NEW = "new"
+    PAID = "paid"
+
+
+class Order(quorate.Object, indexes=["customer", "status", "total", "due", "limit"]):
+    customer: str
+    status: Status
+    total: Decimal
+    due: datetime | None
+    limit: bool
+    note: str = ""
+
+
+class Secret(quorate.Object, indexes=["code"], allow_list=False):
+    code: int = 0
+
+
+class Views(quorate.EventualObject):
+    count: crdt.Counter
+
+
+@quorate.transaction
+async def fill(t: quorate.Transaction) -> None:
+    for n, customer in enumerate(["ann", "b&b +é", "ann", "anna", "x" * 5000, ""]):
+        due, status = START + timedelta(hours=n) if n else None, [*Status][n < 2]
+        await t.create(Order, str(n), customer=customer, status=status, total=Decimal(12 - 5 * n), due=due, limit=n > 4)
+
+
+@quorate.transaction
+async def search(t: quorate.Transaction) -> None:
+    await t.list(Order)  # type: ignore[attr-defined]
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with quorate.Server(objects=[Order, Secret, Views, fill, search]) as server:
+        with quorate.Objects(server.objects) as shop:
+            assert not [*shop.list(Order, where={"customer": "ann"})]
+            shop.run(fill)
+        yield server.objects
+
+
+@pytest.mark.parametrize(
+    ("query", "keys"),
+    [
+        ({"where": {"status": Status.PAID}}, "01"),
+        ({"where": {"status": "new", "customer": "ann"}}, "2"),
+        ({"where": {"customer": "b&b +é"}}, "1"),
+        ({"where": {"customer": ""}}, "5"),
+        ({"where": {"customer": "x" * 1024}}, ""),
+        ({"where": {"customer": {"gt": "x" * 1024}}}, "4"),
+        ({"where": {"customer": {"prefix": "ann"}}, "order_by": "-key"}, "320"),
+        ({"where": {"total": {"gte": -8, "lt": Decimal("7.00")}}}, "432"),
+        ({"where": {"due": None}}, "0"),
+        ({"where": {"due": {"lte": START.replace(tzinfo=timezone(timedelta(hours=-2)))}}}, "12"),
+        ({"where": {"limit": True}}, "5"),
+        ({"order_by": "-due"}, "543210"),
+        ({"order_by": "total", "limit": 2}, "54"),
+        ({"prefix": "3"}, "3"),
+    ],
+)
+def test_both_clients_return_the_matches_in_order(url: str, query: dict[str, Any], keys: str) -> None:
+    async def list_keys() -> list[str]:
+        async with quorate.AsyncObjects(url) as shop:
+            return [order.key async for order in shop.list(Order, **query)]
+
+    with quorate.Objects(url) as shop:
+        assert [order.key for order in shop.list(Order, **query)] == asyncio.run(list_keys()) == [*keys]
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "message"),
+    [
+        ("/order?note=x", 400, 'Object, indexes=["customer", "status", "total", "due", "limit", "note"])'),
+        ("/order?order_by=-note", 400, "Order.note has no index"),
+        ("/order?total=many", 400, "total: expected a number"),
+        ("/order?total.ne=1", 400, "the operators are eq, gt"),
+        ("/order?total.prefix=1", 400, "only a string"),
+        ("/order?status=new&status=paid", 400, "repeated"),
+        ("/order?order_by=total&after=1", 400, "use the `next` path"),
+        pytest.param("/order?customer=" + "x" * 1025, 400, "the limit is 1024", id="long"),
+        ("/views?count=1", 400, "eventually consistent"),
+        ("/secret?code=1", 403, "does not allow"),
+    ],
+)
+def test_invalid_query_is_refused(url: str, path: str, status: int, message: str) -> None:
+    actual, body, _ = RawHttpClient(url).request("GET", path)
+    assert actual == status
+    assert message in body["detail"]
+
+
+def test_transaction_cannot_query(url: str) -> None:
+    assert "run the query in the client" in RawHttpClient(url).request("POST", "/search", "{}")[1]["detail"]
+
+
+def test_server_accepts_every_condition_in_the_openapi_document(url: str) -> None:
+    http = RawHttpClient(url)
+    parameters = http.request("GET", "/openapi.json")[1]["paths"]["/order"]["get"]["parameters"]
+    schemas = {parameter["name"]: parameter["schema"] for parameter in parameters}
+    assert {"status", "total.gte", "limit.eq", "prefix"} < schemas.keys()
+    assert "-due" in schemas.pop("order_by")["enum"]
+    for name, schema in schemas.items():
+        value = "2026-01-01T00:00:00Z" if schema["type"] == "string" else json.dumps(schema["type"] == "boolean" or 1)
+        assert http.request("GET", f"/order?{name}={value}")[0] == 200, name
