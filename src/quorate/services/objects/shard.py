@@ -297,6 +297,8 @@ class ShardFrontend:
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
                 waiter.on_applied(result)
+        if self.store.tasks.has_new_work:
+            self.task_scheduler.on_new_work()
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         for waiter in waiters:

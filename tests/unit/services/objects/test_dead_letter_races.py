@@ -119,7 +119,8 @@ def test_cancelled_timer_stays_cancelled_after_a_restart() -> None:
     for node in range(3):
         cluster.boot(node)
     cluster.sleep(3)
-    cluster.wait_until(lambda: not list_tasks(cluster), 600)  # The new leader's clock may be behind.
+    store = cluster.shard(cluster.leader).store
+    cluster.wait_until(lambda: not len(store.tasks), 600)  # The new leader's clock may be behind.
     assert cluster.count() == 10
 
 

@@ -38,6 +38,8 @@ class TaskTable:
         """The deleted objects that had too many tasks to remove in one command. `find` accounts for them."""
         self.index: Final = TaskIndex()
         """An index over `rows`."""
+        self.has_new_work = False
+        """Set when a task without a delay is added, and cleared by this node's scheduler. It is not replicated."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -96,6 +98,8 @@ class TaskTable:
             return
         self.rows.put(key, revision, msgspec.msgpack.encode(task))
         self.index.add(task, key)
+        if not task.spec.is_timer:
+            self.has_new_work = True
 
     def add_successor(self, task: Task, key: bytes, revision: int, *, is_owner_deleted: bool) -> None:
         """Add the callback or the next run of a task that has just ended."""

@@ -136,6 +136,7 @@ class TaskScheduler:
         self._activities: Final = activities
         self._leases_valid_until_ms = 0
         self._is_stopped = False
+        self._is_tick_scheduled = False
         self._deliveries: Final = BackgroundTasks()
         self._transaction_start_ms: dict[bytes, int] = {}
         self._cursors: dict[str, bytes] = {}
@@ -160,8 +161,20 @@ class TaskScheduler:
         self.reset()
         self._is_stopped = True
 
+    def on_new_work(self) -> None:
+        """Start new tasks without waiting for the next tick, which would delay every step of a workflow."""
+        self._store.tasks.has_new_work = False
+        if self._call_queues.is_leader():
+            self._tick_soon()
+
+    def _tick_soon(self) -> None:
+        if not self._is_tick_scheduled:
+            self._is_tick_scheduled = True
+            asyncio.get_running_loop().call_soon(self.tick)
+
     def tick(self) -> None:
         """Start the due tasks of each queue, up to its concurrency limit, if this node is the leader."""
+        self._is_tick_scheduled = False
         if self._is_stopped or not self._call_queues.is_leader() or not len(self._store.tasks):
             return
         now_ms, in_flight = self._group.wall_ms(), [*self._running.values()].count(CALL_QUEUE)
@@ -355,7 +368,7 @@ class TaskScheduler:
     def _continue_backlog(self) -> None:
         if self._has_backlog:
             self._has_backlog = False
-            asyncio.get_running_loop().call_soon(self.tick)
+            self._tick_soon()
 
     def _on_activity_done(self, reset_count: int, key: bytes, has_failed: bool) -> None:
         self.failed_count += has_failed
