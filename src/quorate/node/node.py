@@ -510,6 +510,9 @@ class Node:
 
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership, then close client connections, peer connections and the WAL."""
+        if self._serving and not self.failed.done():
+            for hosted in self.routers():
+                await hosted.router.finish_side_effects()
         self.is_stopping = True
         self.format_recorder.stop()
         if self._backup_task is not None:

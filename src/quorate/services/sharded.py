@@ -207,6 +207,10 @@ class Router(Protocol):
         """Start serving clients. Raises `OSError` if the socket cannot start listening."""
         ...
 
+    async def finish_side_effects(self) -> None:
+        """Start no more activities, and wait a few seconds for the running ones. The node is about to stop."""
+        ...
+
     async def stop(self) -> None:
         """Stop listening, send the responses that can still be sent, and close all connections."""
         ...

@@ -55,6 +55,9 @@ class RecordingRouter(NoFrontend):
 
     def on_topology_change(self) -> None: ...
 
+    async def finish_side_effects(self) -> None:
+        pass
+
     async def reconcile_shards(self, shard_map: object, recovered: object, version: int) -> None:
         raise NotImplementedError
 

@@ -261,3 +261,19 @@ def test_local_object_shows_its_activity_and_callbacks() -> None:
     arguments = {"order": "1", "cents": 5}
     expected = ScheduledTask(method=charge, arguments=arguments, on_result=Order._paid, on_error=Order._failed)
     assert scheduled_tasks(order) == [expected]
+
+
+def test_restart_waits_for_a_running_attempt(server: Server, shop: Objects) -> None:
+    started = threading.Event()
+
+    async def charge_slowly(order: str, cents: int) -> Receipt:
+        started.set()
+        await asyncio.sleep(0.2)
+        return Receipt(f"attempt {quorate.current_activity().attempt}")
+
+    server.replace_activity(charge, charge_slowly)
+    shop.call(Order.place, "1")
+    assert started.wait(30)
+    server.stop()
+    server.start()
+    assert log_after_tasks(server, shop) == ["attempt 1"]

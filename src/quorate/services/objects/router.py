@@ -354,6 +354,9 @@ class ObjectsRouter:
         await self._worker.loaded.wait()
         await self.listener.open()
 
+    async def finish_side_effects(self) -> None:
+        await self._activities.finish()
+
     async def stop(self) -> None:
         for shard in self.shards.values():
             shard.has_capacity.set()

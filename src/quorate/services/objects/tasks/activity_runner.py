@@ -56,6 +56,8 @@ from quorate.services.sharded import RouterHost
 
 LEASE_MS: Final = 6_000
 RENEWAL_INTERVAL_MS: Final = 2_000
+SHUTDOWN_TIMEOUT_MS: Final = 5_000
+"""Half of the time after which a node that is stopping is killed."""
 MAX_RETRY_DELAY_S: Final = 1.0
 MAX_POSTS_PER_HOST: Final = 8
 MAX_POSTS: Final = 256
@@ -98,6 +100,12 @@ class ActivityRunner:
         self._waiters: Final[dict[str, dict[Callable[[str], None], None]]] = {}
         """For each full queue, the schedulers that wait for it in FIFO order, so that no shard starves another."""
         self._is_stopped = False
+
+    async def finish(self) -> None:
+        """Start no more attempts, and wait briefly for the others, so that a restart leaves no unknown outcomes."""
+        self._is_stopped, deadline_ms = True, self._host.now_ms() + SHUTDOWN_TIMEOUT_MS
+        while self._unfinished and self._host.now_ms() < deadline_ms:  # noqa: ASYNC110
+            await asyncio.sleep(RETRY_DELAY_S)
 
     def stop(self) -> None:
         self._is_stopped = True
