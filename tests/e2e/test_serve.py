@@ -24,6 +24,7 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.cli.common.ports import BasePorts, reserve_base_port
 from quorate.common.security.ca import CertificateAuthority
 from quorate.objects.protocol.messages import POST_TIMEOUT_S
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
@@ -255,6 +256,28 @@ def test_module_of_a_package_is_served_and_reloaded(tmp_path: Path, monkeypatch:
         assert request_json(url, {}) == 21
     finally:
         serve.stop()
+
+
+def test_locks_and_queues_move_to_a_free_port_and_survive_a_reload(tmp_path: Path) -> None:
+    (file := tmp_path / "door.py").write_text(CALLER_CODE)
+    serve = UpCommand(tmp_path, ("serve", str(file)), {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
+    serve.data = tmp_path / "door-data"
+    with ExitStack() as stack:
+        stack.enter_context(reserve_base_port("etcd", BasePorts({}, 1, 2), 1))  # as another `quorate serve` would
+        taken = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+        serve.start("--etcd-port", str(taken))
+        stack.callback(serve.stop)
+        assert serve.exit_code() == 1 and f"port {taken} (--etcd-port, node 0)" in serve.output()
+
+        serve.start("--reload", "--nodes", "1")
+        [url] = re.findall(r"export QUORATE_URL=(\S+)", serve.wait_until_ready())
+        client = stack.enter_context(quorate.Client(url))
+        with client.lock("printer", ttl=120):
+            client.queue("mail").put("hello")
+            file.write_text(CALLER_CODE + "# edited")
+            eventually(lambda: serve.output().count("Serving Door") == 2, "the code is reloaded")
+            keys = subprocess.check_output([sys.executable, "-m", "quorate", "ls", "quorate/"], cwd=tmp_path, text=True)
+            assert "locks" in keys and "queues" in keys
 
 
 CALLER_CODE = """

@@ -16,7 +16,7 @@ LOCK_FILE: Final = "up.lock"
 
 
 def local_cluster_dir() -> Path:
-    """Return the directory of the cluster that admin commands use by default.
+    """Return the directory of the cluster that commands use by default.
 
     This is `./quorate-data`, unless no cluster is running there and `quorate serve` is running one in `./NAME-data`.
     """

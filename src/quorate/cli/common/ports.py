@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from quorate.cli.common.errors import CliError
@@ -11,6 +13,8 @@ from quorate.node.host.port_check import address_problem
 from quorate.services.registry import SERVICES
 
 HOST = "127.0.0.1"
+PORT_SEARCH_OFFSETS = range(0, 500, 10)
+"""Each step leaves room for the largest cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,27 @@ def check_ports(ports: BasePorts, nodes: int) -> None:
         raise CliError("\n  ".join(["cannot use these ports; choose others with the options shown:", *problems]))
 
 
+@contextmanager
+def reserve_base_port(listener: str, other_ports: BasePorts, nodes: int) -> Iterator[int]:
+    """Yield a service's default port if it is free for all nodes, or else a later one. Raises `CliError`.
+
+    The nodes bind their ports later, and release them during a reload. Holding the UDP port with the same number keeps
+    another local cluster from making the same choice meanwhile.
+    """
+    used = {address for node in range(nodes) for address in other_ports.addresses(node).values()}
+    for port in (SERVICES[listener].port + offset for offset in PORT_SEARCH_OFFSETS):
+        with socket.socket(type=socket.SOCK_DGRAM) as reservation:
+            try:
+                reservation.bind((HOST, port))
+            except OSError:
+                continue
+            addresses = [Address(HOST, port + node) for node in range(nodes)]
+            if not any(address in used or address_problem(address, listener) for address in addresses):
+                yield port
+                return
+    raise CliError(f"found no free ports for {listener}; choose them with {_port_option(listener)}")
+
+
 def _port_option(listener: str) -> str:
-    """Return the option that sets a listener's port. `quorate serve` has a single client port, `--port`."""
+    """Return the option that sets a listener's port. The main port of `quorate serve` is `--port`."""
     return "--port" if listener in SERVICES and SERVICES[listener].launcher else f"--{listener}-port"

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeVar
 import click
 
 from quorate.cli.common.credentials import certificate_options
-from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ def cluster_options(command: Command) -> Command:
         help="Cluster address: a comma-separated list of HOST:PORT, https://USER:PASSWORD@HOST:PORT, "
         f"{ZOOKEEPER_SCHEME}[USER:PASSWORD@]HOST:PORT/CHROOT for znodes, or {CONSUL_SCHEME}HOST:PORT for Consul keys, "
         f"with the token in {CONSUL_TOKEN_ENV_VAR}.  [default: the cluster in "
-        f"./{DEFAULT_DATA_DIR}, or the default address of `quorate up`]",
+        f"./{DEFAULT_DATA_DIR} or ./NAME-data, or the default address of `quorate up`]",
     )
     @certificate_options
     @click.option(
@@ -187,7 +187,8 @@ def cluster_options(command: Command) -> Command:
         if user is not None:
             options["user"], colon, password = user.partition(":")
             options["password"] = password if colon else click.prompt("Password", hide_input=True, err=True)
-        command(cluster=ConnectionConfig(url or ",".join(local_endpoints("etcd")) or None, options), **kwargs)
+        url = url or ",".join(local_endpoints("etcd", local_cluster_dir()))
+        command(cluster=ConnectionConfig(url or None, options), **kwargs)
 
     return with_cluster
 

@@ -490,8 +490,8 @@ def _format_startup_summary(
 
 
 def example_service(services: Sequence[str]) -> str:
-    """Return the service that the suggested commands use. Clients default to etcd, so it is preferred."""
-    return "etcd" if "etcd" in services else services[0]
+    """Return the service that the suggested commands use: the user's objects, or else the clients' default."""
+    return next((name for name in ("objects", "etcd") if name in services), services[0])
 
 
 def format_suggestions(commands: Sequence[str], leader_pid: int | None) -> str:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -21,8 +22,9 @@ from quorate.cli.common.cluster_dir import (
     open_cluster,
     remove_cluster,
 )
+from quorate.cli.common.discovery import local_endpoints
 from quorate.cli.common.errors import EXIT_FAILURE, CliError, InvalidConfigError
-from quorate.cli.common.ports import BasePorts, check_ports
+from quorate.cli.common.ports import BasePorts, check_ports, reserve_base_port
 from quorate.cli.run.local_cluster import (
     ReloadRequested,
     build_node_config,
@@ -57,8 +59,10 @@ from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.common.shard_map import MAX_SHARDS
 from quorate.services.objects.config import ObjectsConfig
 
-SERVICES = ("objects",)
-OVERRIDABLE_SECTIONS = ("objects", "timing", "limits", "storage", "log")
+SERVICES = ("etcd", "objects")
+"""The services of a local cluster. `quorate.Client` uses etcd for its keys, locks and queues."""
+DEFAULT_ETCD_PORT = registry.SERVICES["etcd"].port
+OVERRIDABLE_SECTIONS = ("objects", "etcd", "timing", "limits", "storage", "log")
 """The configuration sections that --set may change in a local cluster. This command generates the others."""
 LOAD_WARNING_DELAY_S = 10
 """If the user's file takes longer than this to load, print a hint that it may contain code that never returns."""
@@ -102,6 +106,10 @@ See docs/guides/objects.md for how to write FILE.
     help="Number of replicas of each shard. 5 tolerate two failures.  [default: 3, or that of the existing cluster]",
 )
 @port_option("--port", default=registry.SERVICES["objects"].port, help="HTTP port of node 0. Node I uses PORT + I.")
+@port_option(
+    "--etcd-port",
+    help=f"Port of node 0 for keys, locks and queues.  [default: {DEFAULT_ETCD_PORT}, or a free port if that is taken]",
+)
 @peer_and_admin_port_options("--port")
 @click.option(
     "--data",
@@ -132,6 +140,7 @@ def serve(
     shards: int | None,
     replicas: int | None,
     port: int,
+    etcd_port: int | None,
     peer_port: int | None,
     admin_port: int | None,
     data: Path | None,
@@ -144,7 +153,7 @@ def serve(
     """Serve the classes in FILE as replicated objects.
 
     FILE is a Python file, which may be inside a package, or the name of a module in the current directory or in an
-    installed package.
+    installed package. A local cluster also serves keys, locks and queues.
     """
     settings = parse_settings(overrides)
     if "objects.code" in settings:
@@ -163,6 +172,12 @@ def serve(
     schema = load_schema(file)
     data = data or Path(f"{location.path.name}-data")
     ports = resolve_ports({"objects": port}, port, peer_port, admin_port)
+    if etcd_port is None:
+        node_count = nodes or max(DEFAULT_NODES, len(local_endpoints("admin", data)))
+        etcd_port = click.get_current_context().with_resource(reserve_base_port("etcd", ports, node_count))
+        if etcd_port != DEFAULT_ETCD_PORT:
+            print_line(f"The ports from {DEFAULT_ETCD_PORT} are in use, so locks and queues get port {etcd_port}.")
+    ports = replace(ports, clients={**ports.clients, "etcd": etcd_port})
     # Check the settings first, so that a mistake in them does not leave the data deleted by --fresh.
     build_node_config(data, ClusterMetadata("check", 1, "raft", SERVICES), ports, 0, settings)
     if not fresh:
@@ -197,11 +212,12 @@ def _run_local_cluster(
     metadata = open_cluster(
         data,
         nodes,
-        None,
-        SERVICES,
         default_nodes=DEFAULT_NODES,
+        default_services=SERVICES,
         validate=lambda metadata: _check_cluster(ports, metadata.nodes, replicas),
     )
+    if "objects" not in (*metadata.services, *metadata.enabled):
+        raise CliError(f"the cluster in {data} was created by `quorate up`. Choose another directory with --data.")
     next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
     cluster = run_cluster(
         data, metadata, ports, next_steps, settings=settings, shards=shards, replicas=replicas, wait_for_reload=wait
@@ -259,7 +275,7 @@ def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
             raise click.UsageError(
                 f"--{name} only applies to a local cluster. Start the nodes, then run `quorate shard reshard`."
             )
-    for name in ("nodes", "port", "peer_port", "admin_port", "data", "fresh", "reload", "cors_origin"):
+    for name in ("nodes", "port", "etcd_port", "peer_port", "admin_port", "data", "fresh", "reload", "cors_origin"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = f"--{name.replace('_', '-')}"
             raise click.UsageError(
@@ -290,11 +306,7 @@ def _config_overrides(config: Path, file: Path, variables: Mapping[str, str]) ->
         has_services = "services" in tomllib.loads(config.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         has_services = True
-    return (
-        settings
-        if has_services or variable_for("services") in variables
-        else {"services": ",".join(SERVICES), **settings}
-    )
+    return settings if has_services or variable_for("services") in variables else {"services": "objects", **settings}
 
 
 def load_schema(file: Path) -> Schema:
@@ -330,6 +342,16 @@ def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid:
         )
     commands.append(status_command(configs[0].listen.admin, data))
     return (
-        f"Serving {served_names}.\nAPI browser: http://localhost:{address.port} (OpenAPI at /openapi.json)\n\n"
+        f"Serving {served_names}.\nAPI browser: http://localhost:{address.port} (OpenAPI at /openapi.json)\n"
+        + f"{_describe_client_access(configs)}\n\n"
         + format_suggestions(commands, leader_pid)
     )
+
+
+def _describe_client_access(configs: Sequence[NodeConfig]) -> str:
+    if "etcd" not in configs[0].services:
+        return "Keys, locks and queues are disabled. Enable them with `quorate service enable etcd`."
+    if configs[0].listen["etcd"].port == DEFAULT_ETCD_PORT:
+        return f"Keys, locks and queues: quorate.Client(), on port {DEFAULT_ETCD_PORT}"
+    url = ",".join(str(config.listen["etcd"]) for config in configs)
+    return f"Keys, locks and queues: quorate.Client() reaches this cluster only after\n  export QUORATE_URL={url}"
