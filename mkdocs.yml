@@ -94,6 +94,7 @@ nav:
           - guides/leader-election.md
           - guides/queues.md
           - guides/scheduled-jobs.md
+          - guides/celery-beat.md
           - guides/live-configuration.md
           - guides/rate-limits.md
           - guides/service-discovery.md

@@ -8,7 +8,7 @@
 #   nghttp2-client, curl              HTTP/2 clients; h2load is the load generator of bench/etcd.py
 #   gcc, libc6-dev                    for the benchmark's load generator
 #   postgresql                        the server that bench/objects.py measures against
-#   redis-server                      the server that bench/client.py measures redis-py on
+#   redis-server                      Celery's broker, and the server that bench/client.py measures redis-py on
 #   chromium                          the browser for the console tests
 #   graphviz                          draws the architecture diagrams in `make docs-images`
 #   strace                            for the test that checks the order of a node's system calls

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from quorate.client.cron import AsyncCron
 from quorate.client.kv.expiry import Duration, to_seconds
 from quorate.client.kv.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
@@ -20,6 +21,7 @@ from quorate.client.recipes.rate_limiter import AsyncLimiter
 from quorate.client.recipes.rwlock import AsyncReadWriteLock
 from quorate.client.recipes.semaphore import AsyncSemaphore
 from quorate.client.shared.values import Value
+from quorate.common.cron import CronSchedule
 
 DEFAULT_TTL_S: Final = 10.0
 
@@ -113,6 +115,33 @@ class AsyncClient(AsyncKVClient):
             timeout: Seconds to campaign before `NotAcquired` is raised. `None` waits forever; 0 tries once.
         """
         return AsyncElection(self._context, name, value, ttl, timeout)
+
+    def cron(
+        self,
+        name: str,
+        expression: str,
+        *,
+        timezone: str = "UTC",
+        attempts: int = 5,
+        ttl: float = DEFAULT_TTL_S,
+        timeout: float | None = None,
+    ) -> AsyncCron:
+        """Return a cron schedule that several processes share. Its `with` block waits until this client gets a run.
+
+        Missed runs are coalesced into one run, and runs never overlap.
+
+        Args:
+            name: Identifies the schedule across all clients of the cluster.
+            expression: Five fields as in `"0 3 * * *"`, six that start with the second, or a nickname like `"@daily"`.
+            timezone: An IANA name such as `"Europe/Berlin"`.
+            attempts: How often a run is started if it raises an exception or loses its process. 1 means at most once.
+            ttl: Seconds until another process can repeat the run if this one stops responding.
+            timeout: Seconds to wait for a run before `NotAcquired` is raised. `None` waits forever; 0 tries once.
+
+        Raises:
+            ValueError: The expression or the time zone is invalid, or `attempts` is less than 1.
+        """
+        return AsyncCron(self._context, name, CronSchedule(expression, timezone), attempts, ttl, timeout)
 
     def barrier(self, name: str) -> AsyncBarrier:
         """Return a distributed barrier, which blocks its waiters while it is closed. Any client can open or close it.

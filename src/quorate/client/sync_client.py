@@ -9,6 +9,7 @@ from typing import Any, Self, Unpack
 from quorate.client.async_client import AsyncClient
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
+from quorate.client.cron import Cron
 from quorate.client.kv.lease import Lease
 from quorate.client.kv.transaction import KVTransaction
 from quorate.client.kv.watch import Watch
@@ -117,6 +118,7 @@ class Client(SyncWrapper[AsyncClient]):
     rwlock = wrapping(ReadWriteLock, AsyncClient.rwlock)
     semaphore = wrapping(Semaphore, AsyncClient.semaphore)
     election = wrapping(Election, AsyncClient.election)
+    cron = wrapping(Cron, AsyncClient.cron)
     barrier = wrapping(Barrier, AsyncClient.barrier)
     double_barrier = wrapping(DoubleBarrier, AsyncClient.double_barrier)
     register = wrapping(Registration, AsyncClient.register)

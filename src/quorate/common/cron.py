@@ -46,7 +46,7 @@ class CronSchedule:
             raise ValueError(f"invalid cron expression {expression!r:.80}: {_SYNTAX}")
         self.expression = expression
         self.timezone = timezone
-        self._zone = _load_zone(timezone)
+        self.zone = _load_zone(timezone)
         fields = _NICKNAMES.get(expression.strip().lower(), expression).split()
         try:
             times = CronSim(" ".join(fields), _REFERENCE_TIME)
@@ -63,7 +63,7 @@ class CronSchedule:
 
     def next_after_ms(self, unix_ms: int) -> int:
         """Return the first matching time that is strictly later than `unix_ms`, in milliseconds since the epoch."""
-        before_this_minute = datetime.fromtimestamp(unix_ms // 60_000 * 60 - 1, self._zone)
+        before_this_minute = datetime.fromtimestamp(unix_ms // 60_000 * 60 - 1, self.zone)
         # While an hour repeats, cronsim also returns times from the first pass, which are in the past.
         for minute in CronSim(self._minute_expression, before_this_minute):
             start = int(minute.timestamp())

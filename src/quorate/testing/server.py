@@ -273,7 +273,7 @@ class Server:
           stream that is still open. End them with `expire_sessions`.
         - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
         - The timeouts of requests and activities, `time.time` and `datetime.now`.
-        - Delayed jobs and rate limiters, which use the client's `wall_clock` option.
+        - Delayed jobs, `Client.cron` and rate limiters, which use the client's `wall_clock` option.
 
         Args:
             duration: Seconds, or a `timedelta`. It is rounded to milliseconds.

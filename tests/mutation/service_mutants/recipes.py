@@ -168,6 +168,11 @@ MUTANTS: Final = (
         Change(_JOB_TRANSITIONS, "if not puts:", "if not puts or existing:"),
     ),
     _recipe(
+        "completed_cron_run_repeated",
+        "A completed run is never repeated: the client releases the schedule without recording the completion",
+        Change("quorate.client.cron", "replace(self._latest_run(), is_complete=True)", "self._latest_run()"),
+    ),
+    _recipe(
         "partial_change_published",
         "Atomic changes are observed atomically: the cache publishes a view after each key",
         Change(

@@ -68,7 +68,7 @@ class ClientOptions(TypedDict, total=False):
     random: RandomSource
     """The source of all randomness, for reproducible simulations. It also generates the default `name`."""
     wall_clock: Callable[[], float]
-    """Returns the Unix time in seconds, for delayed jobs and rate limiters. Defaults to `time.time`."""
+    """Returns the Unix time in seconds, for delayed jobs, cron schedules and rate limiters. Defaults to `time.time`."""
 
 
 def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -> ClientSettings:

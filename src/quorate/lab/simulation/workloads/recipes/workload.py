@@ -9,7 +9,15 @@ from typing import Final
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload
-from quorate.lab.simulation.workloads.recipes import barriers, config_discovery, counters, locks, maintenance, queues
+from quorate.lab.simulation.workloads.recipes import (
+    barriers,
+    config_discovery,
+    counters,
+    locks,
+    maintenance,
+    queues,
+    schedules,
+)
 from quorate.lab.simulation.workloads.recipes.client import CALL_TIMEOUT_S, Activity, RecipeActor, SharedState
 
 INSPECTION_CALL_TIMEOUT_S: Final = 15.0
@@ -30,6 +38,7 @@ ACTIVITIES: Final[tuple[Activity, ...]] = (
     *(queues.process_job,) * 4,
     *(counters.increment_counter, counters.hit_limiter) * 2,
     counters.transfer,
+    schedules.take_scheduled_run,
     *(
         barriers.close_and_open_barrier,
         barriers.wait_at_barrier,
@@ -53,7 +62,7 @@ REQUIRED_COVERAGE: Final = (
         "acquisitions cancelled",
         "sessions evicted",
     ),
-    *("compactions", "locks released by an operator"),
+    *("compactions", "locks released by an operator", "scheduled runs completed"),
     *(
         "fenced writes accepted",
         "fenced writes rejected",

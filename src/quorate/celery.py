@@ -1,0 +1,186 @@
+"""A Celery beat scheduler that can run on several machines: `celery -A app beat -S quorate.celery:Scheduler`.
+
+The beat processes hold an election, and only the leader sends tasks. It sends a task first and records the run
+afterwards, so a crash between the two steps repeats the run instead of losing it. The task's id is derived from the
+previous record, so both copies have the same id.
+
+The client's thread renews the lease, so the leadership does not depend on how long beat sleeps between ticks.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from celery import Celery, beat
+from kombu.exceptions import OperationalError
+
+from quorate.client.recipes.wait_queue import recipe_prefix
+from quorate.client.sync_client import Client
+from quorate.errors import LockLost, NotAcquired, QuorateError
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_LEASE_S: Final = 10
+MIN_LEASE_S: Final = 3
+TAKEOVER_S: Final = 1
+"""The part of the configured lease that is reserved for the cluster to revoke it and for a standby to take over."""
+MAX_SLEEP_S: Final = 1.0
+"""A process that has lost the leadership or the cluster campaigns again after this time."""
+ENTRY_RETRY_DELAY_S: Final = 5.0
+
+
+@dataclass(slots=True)
+class _SentRun:
+    """The latest run that this process sent. If an outage prevented its record, it is recorded without a resend."""
+
+    task_id: str
+    record: dict[str, Any]
+
+
+class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type annotations.
+    """Sends the tasks of `beat_schedule` from one of several beat processes, and keeps last-run times in Quorate.
+
+    It reads the Celery settings `quorate_url`, `quorate_client_options`, `quorate_beat_name` and `quorate_beat_lease`.
+
+    Raises:
+        ValueError: A setting is invalid.
+    """
+
+    def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
+        self._name = app.conf.get("quorate_beat_name") or app.main or "celery"
+        self._lease_s = app.conf.get("quorate_beat_lease", DEFAULT_LEASE_S)
+        if not isinstance(self._lease_s, int | float) or not self._lease_s >= MIN_LEASE_S:
+            raise ValueError(f"quorate_beat_lease={self._lease_s!r}: expected at least {MIN_LEASE_S} seconds")
+        self._prefix = recipe_prefix("celery-beat", self._name).decode()
+        # The client connects on first use, so the instance that Celery creates for its banner opens no connection.
+        self._client = Client(app.conf.get("quorate_url"), **app.conf.get("quorate_client_options", {}))
+        self._election = self._client.election(f"celery-beat:{self._name}", ttl=int(self._lease_s) - TAKEOVER_S)
+        self._check_at_s: dict[str, float] = {}
+        """When each entry may be due next, by the monotonic clock."""
+        self._sent: dict[str, _SentRun] = {}
+        super().__init__(app, *args, **kwargs)
+
+    @property
+    def info(self) -> str:
+        """The line for beat's startup banner."""
+        return f"    . quorate -> schedule {self._name!r}, lease {self._lease_s:g} s"
+
+    def setup_schedule(self) -> None:
+        """Load the entries. The base class uses the opposite order, which drops Celery's own cleanup task."""
+        self.merge_inplace(self.app.conf.beat_schedule)
+        self.install_default_entries(self.schedule)
+
+    def tick(self) -> float:
+        """Campaign or send the due tasks, and return the seconds until the next call."""
+        try:
+            if not self._election.held:
+                self._campaign()
+            for entry in [*self.schedule.values()]:
+                if self._check_at_s.get(entry.name, 0) <= time.monotonic():
+                    self._check_at_s[entry.name] = time.monotonic() + min(self._check(entry), self.max_interval)
+        except NotAcquired:
+            return 0
+        except QuorateError as error:
+            logger.warning("beat: Sending no tasks until Quorate confirms this process as active: %s", error)
+            return MAX_SLEEP_S
+        except OperationalError as error:
+            logger.error("beat: Cannot reach the broker, so another process may take over: %s", error)
+            self._resign()
+            return MAX_SLEEP_S
+        delays_s = [self._check_at_s.get(name, 0) - time.monotonic() for name in self.schedule]
+        return max(0, min([MAX_SLEEP_S, *delays_s]))
+
+    def close(self) -> None:
+        """Resign, so that a standby takes over without waiting for the lease."""
+        self._client.close()
+        super().close()
+
+    def _campaign(self) -> None:
+        self._resign()
+        # The timeout lets `tick` return regularly, which Celery's health check and shutdown rely on.
+        self._election.acquire(timeout=min(self._lease_s, self.max_interval))
+        self._check_at_s.clear()
+        logger.info("beat: This process is now active for schedule %r", self._name)
+
+    def _resign(self) -> None:
+        with suppress(LockLost, RuntimeError):  # The leadership is already lost, or was not acquired.
+            self._election.release()
+
+    def _check(self, entry: beat.ScheduleEntry) -> float:
+        """Return the seconds until the entry's next check. A faulty entry does not stop the others."""
+        try:
+            delay_s = self._send_if_due(entry)
+            return float(self.max_interval if delay_s is None else delay_s)
+        except (QuorateError, OperationalError):
+            raise
+        except Exception:
+            logger.exception("beat: Cannot schedule %s; trying again in %g s", entry.name, ENTRY_RETRY_DELAY_S)
+            return ENTRY_RETRY_DELAY_S
+
+    def _send_if_due(self, entry: beat.ScheduleEntry) -> float | None:
+        key = self._prefix + entry.name
+        while (stored := self._client.get(key)) is None:
+            # Without a record of its first use, every failover would restart the entry's interval.
+            self._client.create(key, _to_record(entry))
+        record = stored.json()
+        last_run_at = datetime.fromisoformat(record["last_run_at"])
+        entry.last_run_at = last_run_at.astimezone(self.app.timezone) if last_run_at.tzinfo else last_run_at
+        entry.total_run_count = record["total_run_count"]
+        delay_s: float | None
+        is_due, delay_s = self.is_due(entry)
+        if not is_due:
+            return delay_s
+        task_id = str(uuid.uuid5(uuid.NAMESPACE_URL, json.dumps([key, record])))
+        run = self._sent.get(entry.name)
+        if run is None or run.task_id != task_id:
+            run = _SentRun(task_id, _to_record(next(entry)))
+            self._send(entry, task_id)
+            self._sent[entry.name] = run
+        else:
+            delay_s = 0  # Later runs may have become due during the outage.
+        # The compare-and-swap keeps a process that was paused from overwriting the records of its successor.
+        self._client.replace(stored, run.record)
+        return delay_s
+
+    def _send(self, entry: beat.ScheduleEntry, task_id: str) -> None:
+        """Publish the entry's task. Raises `OperationalError` if the broker cannot be reached."""
+        message = copy(entry)
+        message.options = {"task_id": task_id, **entry.options}
+        with self._resign_if_stuck(), self.app.producer_or_acquire() as producer:
+            # Celery would retry for minutes, while a standby may be able to reach the broker.
+            producer.connection.ensure_connection(max_retries=0)
+            if not self._election.held:
+                raise self._election.lost_error()
+            logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+            try:
+                self.apply_async(message, producer=producer, advance=False)
+            except beat.SchedulingError as error:
+                if isinstance(error.__context__, (OperationalError, *producer.connection.connection_errors)):
+                    raise OperationalError(str(error)) from error
+                raise
+
+    @contextmanager
+    def _resign_if_stuck(self) -> Iterator[None]:
+        """Resign if the block outlasts the lease, which the client would renew forever while a connection hangs."""
+        timer = threading.Timer(self._lease_s, self._resign)
+        timer.daemon = True
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+            timer.join()
+
+
+def _to_record(entry: beat.ScheduleEntry) -> dict[str, Any]:
+    return {"last_run_at": entry.last_run_at.isoformat(), "total_run_count": entry.total_run_count}
