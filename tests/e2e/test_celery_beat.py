@@ -152,6 +152,7 @@ def test_standby_sends_the_run_that_was_due_when_the_active_process_was_killed(d
     print("longest pause:", max(later - earlier for earlier, later in pairwise(times_s)))
 
 
+@pytest.mark.soak  # It waits for several leases to expire.
 def test_schedule_survives_a_pause_outages_and_a_hung_send(deployment: Deployment) -> None:
     broker = deployment.start_broker()
     beats = [deployment.start_beat(), deployment.start_beat()]

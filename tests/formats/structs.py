@@ -320,6 +320,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         origin=objects_messages.ObjectName(type_name="s7", key="s8"),
         is_timer=True,
     ),
+    objects_messages.TraceContext(traceparent="s1", tracestate="s2", depth=3),
     objects_messages.Call(method="s1", arguments=b"b2", request_id="s3", task_name="s4", caller="s5"),
     objects_messages.CallBatch(
         work_id=1,

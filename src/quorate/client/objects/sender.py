@@ -29,6 +29,7 @@ import msgspec
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
 from quorate.client.objects.node_pool import PROBE_INTERVAL_S, EventualConsistency, NodePool
 from quorate.client.objects.retry_state import NextStep, RetryState
+from quorate.client.objects.tracing import traced, with_trace_headers
 from quorate.client.shared.causal_session import CausalSession
 from quorate.client.shared.config import (
     validate_timeout,
@@ -137,6 +138,7 @@ class RequestSender:
             "GET", path, key, {**headers, "quorate-token": str(self._session_token)}, b"", self._read_count
         )
 
+    @traced
     async def request(
         self,
         method: str,
@@ -228,6 +230,7 @@ class RequestSender:
         if has_key:
             self._primaries.learn(path, unquote(parameter))
 
+    @traced
     async def request_eventual(
         self, method: str, path: str, key: str, level: str | None, body: bytes
     ) -> ClientResponse:
@@ -311,7 +314,7 @@ class RequestSender:
             probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
             self._in_flight.add(timeout)
             try:
-                response = await node.request(method, path, headers, body)
+                response = await node.request(method, path, with_trace_headers(headers), body)
             finally:
                 self._in_flight.remove(timeout)
                 probe_timer.cancel()

@@ -20,6 +20,8 @@ opaque to the node. If a method raises an exception, its changes are discarded.
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from typing import Final, TypeAlias
 from urllib.parse import unquote
 
@@ -116,6 +118,39 @@ class Callback(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The number of the schema that describes the parameter."""
 
 
+MAX_TRACE_DEPTH: Final = 32
+"""A chain of tasks starts a new trace after this many steps, so a task that reschedules itself has bounded traces."""
+_TRACEPARENT: Final = re.compile(
+    r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?"
+)
+"""Versions after 00 may append fields."""
+_TRACESTATE: Final = re.compile(r"[\t\x20-\x7e]{1,512}")
+
+
+class TraceContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The W3C trace context of the span that caused a call or task. See `quorate.objects.worker.tracing`."""
+
+    traceparent: str
+    tracestate: str = ""
+    depth: int = 0
+    """The number of executions between the client's request and this work."""
+
+    @staticmethod
+    def from_headers(headers: Mapping[str, str], depth: int = 0) -> TraceContext | None:
+        """Return the context in HTTP headers. The W3C specification requires ignoring an invalid header."""
+        parent, state = headers.get("traceparent", ""), headers.get("tracestate", "")
+        if not _TRACEPARENT.fullmatch(parent):
+            return None
+        return TraceContext(f"00{parent[2:55]}", state if _TRACESTATE.fullmatch(state) else "", depth)
+
+    def headers(self) -> dict[str, str]:
+        return {"traceparent": self.traceparent, **({"tracestate": self.tracestate} if self.tracestate else {})}
+
+    def as_link(self) -> TraceContext:
+        """Return a context whose work starts a new trace, with a link to this span."""
+        return TraceContext(self.traceparent, self.tracestate, MAX_TRACE_DEPTH)
+
+
 class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Describes a scheduled task: a method call, a transaction, an activity or an outbound HTTP request."""
 
@@ -145,6 +180,7 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """If this task is a callback, the redacted URL of the task whose result or failure it delivers."""
     is_orphan: bool = False
     """Whether the object that receives the callback was deleted, which makes the callback a dead letter."""
+    trace: TraceContext | None = None
 
     def has_callbacks(self) -> bool:
         return self.on_result is not None or self.on_error is not None
@@ -178,6 +214,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name that the receiving node authenticated, which is empty for an anonymous client. It is None for a task."""
     schema: int = 0
     """The `TaskSpec.schema` of a task, or 0 for a client's call."""
+    trace: TraceContext | None = None
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="CallBatch"):
@@ -262,6 +299,7 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """See `Call.caller`."""
     schema: int = 0
     """See `Call.schema`."""
+    trace: TraceContext | None = None
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -306,6 +344,7 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     needs_result: bool = False
     needs_error: bool = False
     """Whether a callback receives the body of a successful response, or of any other. Otherwise, it is not read."""
+    trace: TraceContext | None = None
 
     @property
     def timeout_s(self) -> float:
@@ -325,6 +364,7 @@ class RunActivity(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="R
     timeout_s: float
     needs_result: bool
     """Whether a callback receives the result. Otherwise, it is discarded."""
+    trace: TraceContext | None = None
 
 
 ActivityWork: TypeAlias = RunActivity | OutboundRequest
@@ -345,6 +385,8 @@ class ActivityResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Whether only the end of the process can stop the attempt, or free its memory."""
     is_secret: bool = False
     """Whether task lists must omit the result."""
+    trace: TraceContext | None = None
+    """The context of the attempt's span, which becomes the parent of the callback."""
 
 
 def timeout_result(work: ActivityWork, *, is_stuck: bool) -> ActivityResult:

@@ -69,6 +69,7 @@ from quorate.objects.protocol.indexes import READ_ENTRIES, encoded_entries
 from quorate.objects.protocol.messages import (
     ACTIVITY_SCHEME,
     ActivityResult,
+    ActivityWork,
     BatchResult,
     Call,
     CallBatch,
@@ -94,6 +95,7 @@ from quorate.objects.worker.activities import ActivityAttempt, send_outbound
 from quorate.objects.worker.history import SchemaHistory
 from quorate.objects.worker.outbound import OutboundResponse
 from quorate.objects.worker.threads import ActivityThreads
+from quorate.objects.worker.tracing import Respond, trace_call, trace_work
 
 _log = logging.getLogger(__name__)
 
@@ -190,16 +192,18 @@ class UserCodeExecutor:
         elif isinstance(message, RunTransaction):
             self._start_task(
                 message.work_id,
-                _TrackedCoroutine(self._run_transaction(message), self._environment.on_progress, message.work_id),
+                _TrackedCoroutine(
+                    self._run_work(self._run_transaction, message), self._environment.on_progress, message.work_id
+                ),
             )
         elif isinstance(message, ObjectState):
             future = self._pending_reads.pop((message.work_id, message.target), None)
             if future is not None and not future.done():
                 future.set_result(message)
         elif isinstance(message, RunActivity):
-            self._start_task(message.work_id, self._run_activity(message))
+            self._start_task(message.work_id, self._run_work(self._run_activity, message))
         elif isinstance(message, OutboundRequest):
-            self._start_task(message.work_id, self._send_outbound(message))
+            self._start_task(message.work_id, self._run_work(self._send_outbound, message))
         elif isinstance(message, SetSchemas):
             retired = [SchemaPart(*part) for part in message.retired]
             self._history = SchemaHistory(self._code.schema, [*map(parse_schema, message.schemas)], retired)
@@ -207,6 +211,11 @@ class UserCodeExecutor:
         elif message.work_id in self._running:
             assert isinstance(message, CancelWork)
             self._running.pop(message.work_id).cancel()
+
+    def _run_work(
+        self, run: Callable[[Any, Respond], Coroutine[Any, Any, None]], work: RunTransaction | ActivityWork
+    ) -> Coroutine[Any, Any, None]:
+        return run(work, self._send_to_node) if work.trace is None else trace_work(work, run, self._send_to_node)
 
     def _start_task(self, work_id: int, coroutine: Coroutine[Any, Any, None]) -> None:
         task = self._running[work_id] = asyncio.get_running_loop().create_task(coroutine)
@@ -219,15 +228,15 @@ class UserCodeExecutor:
 
     # --- side effects ----------------------------------------------------------------------------------
 
-    async def _send_outbound(self, request: OutboundRequest) -> None:
-        self._send_to_node(await send_outbound(request, self._environment.post))
+    async def _send_outbound(self, request: OutboundRequest, respond: Respond) -> None:
+        respond(await send_outbound(request, self._environment.post))
 
-    async def _run_activity(self, request: RunActivity) -> None:
+    async def _run_activity(self, request: RunActivity, respond: Respond) -> None:
         attempt = self._prepare_activity(request)
         if isinstance(attempt, Problem):
-            self._send_to_node(ActivityResult(request.work_id, problem=attempt, is_final=True))
+            respond(ActivityResult(request.work_id, problem=attempt, is_final=True))
         else:
-            self._send_to_node(await attempt.run(self._environment.threads))
+            respond(await attempt.run(self._environment.threads))
 
     def _prepare_activity(self, request: RunActivity) -> ActivityAttempt | Problem:
         arguments = self._read_task(ACTIVITY_SCHEME, request.activity, request.schema, request.arguments)
@@ -284,7 +293,11 @@ class UserCodeExecutor:
             if call.task_name and call.task_name in replaced_tasks:
                 break
             self._environment.on_progress(batch.work_id, index)  # restarts the time limit for each call
-            result = self._run_call(object_type, batch.target, cached, call, revision)
+            if call.trace is None:
+                result = self._run_call(object_type, batch.target, cached, call, revision)
+            else:
+                name, key = object_type.cls.__name__, batch.target.key
+                result = trace_call(name, key, call, self._run_call, object_type, batch.target, cached, call, revision)
             if result is None:
                 break
             results.append(result)
@@ -401,7 +414,11 @@ class UserCodeExecutor:
         for index, call in enumerate(batch.calls):
             environment.on_progress(batch.work_id, index)
             reference_count = sys.getrefcount(store) if self._can_count_references else None
-            result = self._run_eventual_call(object_type, batch.target.key, store, call)
+            if call.trace is None:
+                result = self._run_eventual_call(object_type, batch.target.key, store, call)
+            else:
+                name, key = object_type.cls.__name__, batch.target.key
+                result = trace_call(name, key, call, self._run_eventual_call, object_type, key, store, call)
             if reference_count is None or sys.getrefcount(store) > reference_count:
                 # The method kept its object or a field, for example in a global or a thread. A later change through
                 # that reference must not become part of another call.
@@ -504,24 +521,24 @@ class UserCodeExecutor:
 
     # --- transactions ------------------------------------------------------------------------
 
-    async def _run_transaction(self, request: RunTransaction) -> None:
+    async def _run_transaction(self, request: RunTransaction, respond: Respond) -> None:
         arguments = (
             self._read_task("", request.transaction, request.schema, request.arguments)
             if request.schema
             else request.arguments
         )
         if isinstance(arguments, Problem):
-            self._send_to_node(TransactionResult(request.work_id, problem=arguments))
+            respond(TransactionResult(request.work_id, problem=arguments))
             return
         function = self._code.transactions.get(request.transaction)
         if function is None:
             problem = unknown_target(f"there is no transaction {request.transaction}", self._code.transactions)
-            self._send_to_node(TransactionResult(request.work_id, problem=problem))
+            respond(TransactionResult(request.work_id, problem=problem))
             return
         try:
             args, kwargs = function.decode_arguments(arguments)
         except BaseException as error:
-            self._send_to_node(
+            respond(
                 TransactionResult(request.work_id, problem=self._argument_problem(error, request.transaction, function))
             )
             return
@@ -557,12 +574,12 @@ class UserCodeExecutor:
         if (newer_schema := transaction.newer_schema) is not None:
             # The object that it could not decode counts as read, so this result names no unused prefetches.
             problem = problem_from_exception(newer_schema, request.transaction)
-            self._send_to_node(TransactionResult(request.work_id, problem=problem))
+            respond(TransactionResult(request.work_id, problem=problem))
             return
         if pending_revision.was_read:
             result = TransactionResult(request.work_id, needs_revision=True)
         unused = tuple([state.target for state in request.prefetched if not transaction.has_read(state.target)])
-        self._send_to_node(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)
+        respond(msgspec.structs.replace(result, unused_prefetches=unused) if unused else result)
 
     async def _read_object(
         self, work_id: int, prefetched: dict[ObjectName, ObjectState], target: ObjectName

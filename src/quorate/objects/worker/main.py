@@ -30,6 +30,7 @@ from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
+from quorate.objects.worker.tracing import start_export
 
 _log = logging.getLogger(__name__)
 
@@ -63,6 +64,7 @@ def main() -> None:
         with open(stdout_fd, "wb") as output:
             output.write(code.catalogue.schema.encode())
         _exit_now(0)
+    start_export(int(args[6]))
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         try:
             marker = ProgressMarker(marker_fd)

@@ -28,7 +28,7 @@ import msgspec
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import SchemaCheck, SchemaStatus
 from quorate.objects.protocol.indexes import Query
-from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
+from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
@@ -258,6 +258,7 @@ class ObjectsRouter:
         is_retry: bool = False,
         timeout_s: float = DEFAULT_TIMEOUT_S,
         caller: str | None = None,
+        trace: TraceContext | None = None,
     ) -> RequestResult:
         """Run a transaction and wait for the result.
 
@@ -266,7 +267,7 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
-        call = Call("", arguments, request_id, caller=caller)
+        call = Call("", arguments, request_id, caller=caller, trace=trace)
         return await self._execute(ObjectName("", transaction), call, is_retry, timeout_s)
 
     async def list(

@@ -259,6 +259,7 @@ class ShardFrontend:
             timeout_s=timeout_s,
             local_only=local_only,
             caller=call.caller,
+            trace=call.trace,
         )
 
     def _run_task(

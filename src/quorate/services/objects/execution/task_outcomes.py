@@ -86,10 +86,12 @@ def _successors(
         body = msgspec.json.encode({callback.parameter: msgspec.Raw(value)} if callback.parameter else {})
         headers = (HIDDEN_ARGUMENTS,) if is_secret or HIDDEN_ARGUMENTS in spec.headers else ()
         # The predecessor's due time has passed on the leader's clock, even if this node's clock is ahead.
-        call = TaskSpec(min(spec.due_ms, now_ms), callback.path, body, headers, schema=callback.schema)
+        call = TaskSpec(
+            min(spec.due_ms, now_ms), callback.path, body, headers, schema=callback.schema, trace=spec.trace
+        )
         successors.append(Task(replace(call, callback_of=redact_url(spec.url)), task.origin, predecessor=key))
     if spec.cron:
-        next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms))
+        next_run = replace(spec, due_ms=_next_run_ms(spec, now_ms), trace=spec.trace and spec.trace.as_link())
         successors.append(Task(next_run, task.origin, 0, task.slot, task.role, predecessor=key))
     return tuple(successors)
 

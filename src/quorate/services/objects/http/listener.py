@@ -62,7 +62,7 @@ from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
-from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
+from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot, primary_slot
@@ -157,6 +157,7 @@ class RequestExecutor(EventualHost, Protocol):
         is_retry: bool = False,
         timeout_s: float = DEFAULT_TIMEOUT_S,
         caller: str | None = None,
+        trace: TraceContext | None = None,
     ) -> RequestResult: ...
 
     @property
@@ -486,6 +487,7 @@ class HttpListener:
         if request.query:
             read_query(request)
         parts, caller = _split_path(request.path), self._principal_of(request).name
+        trace = TraceContext.from_headers(request.headers) if "traceparent" in request.headers else None
         if len(parts) == 3 and parts[2]:
             target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             if parts[2][0] == "_":
@@ -493,10 +495,11 @@ class HttpListener:
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
                 )
             if parts[0] in catalogue.eventual:
-                return self._eventual.call(target, Call(parts[2], request.body or b"{}", "", "", caller), options)
+                call = Call(parts[2], request.body or b"{}", "", "", caller, 0, trace)
+                return self._eventual.call(target, call, options)
             if options.consistency is not None:
                 _check_write_consistency(parts[0], options.consistency)
-            call = Call(parts[2], request.body or b"{}", options.request_id, "", caller)
+            call = Call(parts[2], request.body or b"{}", options.request_id, "", caller, 0, trace)
             return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
             if parts[0] not in (available := self._require_catalogue(found, parts[0]).transactions):
@@ -512,6 +515,7 @@ class HttpListener:
                 is_retry=options.is_retry,
                 timeout_s=options.timeout_s,
                 caller=caller,
+                trace=trace,
             )
             return self._await_response(pending, options.token, self._slot_of(request, parts))
         raise RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")

@@ -252,7 +252,7 @@ class LeaderForwarder:
         shard = self._shard_of(target, call) if primary is None else self._locator.owner(primary)
         if ids_left:
             request_id, key = self.request_ids.generate(shard, primary)
-            call = Call(call.method, call.arguments, request_id, "", call.caller)
+            call = Call(call.method, call.arguments, request_id, "", call.caller, 0, call.trace)
         else:
             key = make_result_key(call.request_id)
         route = self._route(shard)

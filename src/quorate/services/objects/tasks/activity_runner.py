@@ -235,7 +235,9 @@ class ActivityRunner:
         needs_result = spec.on_result is not None and bool(spec.on_result.parameter)
         if name := activity_name(spec.url):
             attempt = due.task.attempts + 1
-            return RunActivity(work_id, name, spec.body, spec.schema, task_id, attempt, options.timeout_s, needs_result)
+            return RunActivity(
+                work_id, name, spec.body, spec.schema, task_id, attempt, options.timeout_s, needs_result, spec.trace
+            )
         has_key = any(name.lower() == "idempotency-key" for name, _ in spec.headers)
         headers = spec.headers if has_key else (*spec.headers, ("Idempotency-Key", task_id))
         policy = replace(
@@ -244,13 +246,17 @@ class ActivityRunner:
             allow_list_setting="objects.outbound_allow_list",
         )
         secrets_dir, needs_error = str(self._settings.secrets_dir or ""), spec.on_error is not None
-        return OutboundRequest(work_id, spec.url, spec.body, headers, policy, secrets_dir, needs_result, needs_error)
+        return OutboundRequest(
+            work_id, spec.url, spec.body, headers, policy, secrets_dir, needs_result, needs_error, spec.trace
+        )
 
     def _outcome_command(
         self, key: bytes, task: StoredTask, result: ActivityResult, options: ActivityOptions, start_ms: int
     ) -> Commit | Postpone:
         """Return the command that ends an attempt. The quota does not apply, because a result must not be lost."""
         problem, now_ms = result.problem, self._host.wall_ms()
+        if result.trace is not None:
+            task = replace(task, spec=replace(task.spec, trace=result.trace))
         if problem is None:
             successors = successors_of(key, task, result.value, start_ms, result.is_secret)
             return Commit((), tasks=successors, completed_tasks=(key.decode(),))

@@ -282,6 +282,7 @@ class TaskScheduler:
                     task_id,
                     task_name=spec.name if task.origin == object_key(target) else "",
                     schema=spec.schema,
+                    trace=spec.trace,
                 )
                 ownership = self._store.ownership
                 if task.role is TaskRole.PLAIN and (ownership.owns_all or ownership.owns(key_slot(target_key))):

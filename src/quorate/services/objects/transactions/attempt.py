@@ -19,6 +19,7 @@ from quorate.objects.protocol.messages import (
     ObjectState,
     ReadObject,
     RunTransaction,
+    TraceContext,
     TransactionResult,
 )
 from quorate.objects.protocol.slots import key_slot
@@ -74,6 +75,7 @@ class TransactionAttempt:
         request_id: str,
         caller: str | None,
         schema: int,
+        trace: TraceContext | None,
         new_key_slot: int | None,
         prefetch: Sequence[ObjectName],
     ) -> TransactionResult | None:
@@ -85,6 +87,7 @@ class TransactionAttempt:
             request_id: The id that deduplicates retries.
             caller: See `Call.caller`.
             schema: See `Call.schema`.
+            trace: The context of the span that caused the transaction.
             new_key_slot: The slot for the keys that it generates, or None for any slot.
             prefetch: The objects that it will probably read.
 
@@ -105,7 +108,15 @@ class TransactionAttempt:
                 self._fail_if_busy(state.target)
             self._worker.send(
                 RunTransaction(
-                    self._work_id, transaction, arguments, request_id, tuple(prefetched), new_key_slot, caller, schema
+                    self._work_id,
+                    transaction,
+                    arguments,
+                    request_id,
+                    tuple(prefetched),
+                    new_key_slot,
+                    caller,
+                    schema,
+                    trace,
                 )
             )
             while isinstance(message := await self._next_message(), ReadObject):

@@ -23,7 +23,7 @@ import msgspec
 
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import Call, ObjectName, TransactionResult
+from quorate.objects.protocol.messages import Call, ObjectName, TraceContext, TransactionResult
 from quorate.objects.protocol.request_id import named_slot
 from quorate.objects.protocol.slots import find_key_parameter, primary_slot
 from quorate.services.api import RejectReason
@@ -102,6 +102,7 @@ class _TransactionRequest:
         "schema",
         "slot",
         "task_id",
+        "trace",
         "transaction",
     )
 
@@ -125,6 +126,7 @@ class _TransactionRequest:
         self.task_id = task_id
         self.schema = 0
         """See `Call.schema`."""
+        self.trace: TraceContext | None = None
         self.slot = slot
         """The primary slot, which holds the cached result or the task."""
         self.may_forward = may_forward
@@ -190,6 +192,7 @@ class TransactionExecutor:
         task_id: bytes = b"",
         local_only: bool = False,
         caller: str | None = None,
+        trace: TraceContext | None = None,
     ) -> RequestResult:
         """Run a transaction until it completes or times out.
 
@@ -202,6 +205,7 @@ class TransactionExecutor:
             task_id: The scheduled task that this transaction completes, if any.
             local_only: Never forward the request, because another node has already forwarded it here.
             caller: See `Call.caller`.
+            trace: The context of the span that caused the transaction.
 
         Raises:
             ValueError: The request id is invalid.
@@ -216,6 +220,7 @@ class TransactionExecutor:
         )
         if task is not None:
             txn.schema = task.spec.schema
+        txn.trace = trace if task is None else task.spec.trace
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(expires_at_s):
@@ -230,7 +235,7 @@ class TransactionExecutor:
                             return msgspec.structs.replace(outcome, key_parameter=txn.key_parameter)
                         return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
                     self._last_forwarded_ms[transaction] = now_ms
-                call = Call("", arguments, request_id, caller=caller)
+                call = Call("", arguments, request_id, caller=caller, trace=trace)
                 remaining_s = expires_at_s - asyncio.get_running_loop().time()
                 was_in_doubt, txn.in_doubt = txn.in_doubt, True
                 target, forward = ObjectName("", transaction), self._forwarder.submit
@@ -364,7 +369,7 @@ class TransactionExecutor:
         txn.read_set = prefetch
         try:
             response = await attempt.run(
-                txn.transaction, txn.arguments, txn.request_id, txn.caller, txn.schema, key_slot, prefetch
+                txn.transaction, txn.arguments, txn.request_id, txn.caller, txn.schema, txn.trace, key_slot, prefetch
             )
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)
