@@ -136,8 +136,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
         last_run_at = datetime.fromisoformat(record["last_run_at"])
         entry.last_run_at = last_run_at.astimezone(self.app.timezone) if last_run_at.tzinfo else last_run_at
         entry.total_run_count = record["total_run_count"]
-        delay_s: float | None
-        is_due, delay_s = self.is_due(entry)
+        state: tuple[bool, float | None] = self.is_due(entry)
+        is_due, delay_s = state
         if not is_due:
             return delay_s
         task_id = str(uuid.uuid5(uuid.NAMESPACE_URL, json.dumps([key, record])))
