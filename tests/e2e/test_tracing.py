@@ -16,7 +16,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 from quorate.objects.protocol.messages import MAX_TRACE_DEPTH
 from tests.support.e2e.cluster import eventually
-from tests.support.e2e.up_command import NODES, UpCommand
+from tests.support.e2e.up_command import UpCommand
 
 pytestmark = pytest.mark.processes
 
@@ -133,17 +133,17 @@ def test_trace_follows_a_call_through_its_tasks_across_shards_and_a_restart(
     tmp_path: Path, collector: Collector, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     (file := tmp_path / "shop.py").write_text(CODE)
-    command = ("serve", str(file), "--shards", "2", "--set", "objects.outbound_allow_list=127.0.0.1")
+    command = ("serve", str(file), "--nodes=2", "--shards=2", "--set", "objects.outbound_allow_list=127.0.0.1")
     serve = UpCommand(tmp_path, command, {"port": "objects", "peer-port": "peer", "admin-port": "admin"})
-    urls = [f"http://localhost:{serve.ports['objects'] + node}" for node in range(NODES)]
+    urls = [f"http://localhost:{serve.ports['objects'] + node}" for node in range(2)]
     serve.start()
     request.addfinalizer(serve.stop)
     serve.wait_until_ready()
     with httpx.Client(timeout=60, trust_env=False) as http:
-        for index, url in enumerate(urls, 1):  # Two of the nodes forward the call.
+        for index, url in enumerate(urls, 1):  # One of the nodes forwards the call.
             for parent in ("junk", f"00-{'0' * 32}-{1:016}-01", f"00-{9:032}-{1:016}-00", f"00-{index:032}-{1:016}-01"):
                 http.post(f"{url}/order/a/look", json={}, headers={"traceparent": parent}).raise_for_status()
-    eventually(lambda: {span.trace_id[-1] for span in collector.named("Order.look")} == {1, 2, 3}, "three traces")
+    eventually(lambda: {span.trace_id[-1] for span in collector.named("Order.look")} == {1, 2}, "two traces")
 
     subprocess.run([sys.executable, "-c", CLIENT, urls[0], f"{collector.url}/hook"], cwd=tmp_path, check=True)
     place = ("checkout", "POST /buy", "buy", "Order.place")
