@@ -734,7 +734,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         deleted=(b"b18",),
     ),
     objects_commands.Postpone(task_id="s1", due_ms=2),
-    objects_commands.StartAttempt(task_id="s1", revision=2, attempt_id=3, due_ms=4, slot=5),
+    objects_commands.StartAttempt(task_id="s1", revision=2, attempt_id=3, slot=5),
     objects_commands.AttemptFailure(error="s1", time_ms=2, is_permanent=True),
     objects_commands.StoredTask(
         objects_messages.TaskSpec(due_ms=1, url="s2", body=b"b3"), failure=objects_commands.AttemptFailure("s4", 5)

@@ -101,7 +101,7 @@ class ShardFrontend:
         )
         self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator, self.resolver)
         self.task_scheduler: Final = TaskScheduler(
-            store, group, self.call_queues, self._run_task, self.task_delivery, context.activities
+            store, group, self.call_queues, self._run_task, self.task_delivery, context.activities, self.quota
         )
         self._sweeper: Final = Sweeper(
             store,

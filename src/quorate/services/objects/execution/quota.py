@@ -70,6 +70,13 @@ class Quota:
     def is_exhausted(self) -> bool:
         return self.has_full_replica or self.used_bytes() + self.other_shards_bytes >= self._quota.limit_bytes
 
+    def is_far_exceeded(self) -> bool:
+        """Return whether tasks with callbacks must wait, because their results are stored regardless of the quota.
+
+        They still run up to an eighth above it, so that a quota that pending tasks have filled can drain.
+        """
+        return 8 * (self.used_bytes() + self.other_shards_bytes) >= 9 * self._quota.limit_bytes
+
     def has_room_for(self, size_bytes: int) -> bool:
         """Return whether the shard may adopt rows. Other shards do not count, because one may be the rows' source."""
         return not size_bytes or self.used_bytes() + size_bytes <= self._quota.limit_bytes

@@ -282,8 +282,6 @@ class StartAttempt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2
     revision: int
     """The attempt starts only if the task's row still has this revision."""
     attempt_id: int
-    due_ms: int
-    """The end of the lease."""
     slot: Slot | None = None
     """See `Postpone.slot`."""
 

@@ -484,8 +484,7 @@ class ObjectsStore:
             is_unchanged = not task.attempt_id and self.tasks.revision_of(key) == command.revision
             if not is_unchanged or self.outbound_paused or self.locks.is_task_locked(task):
                 return Aborted(AbortReason.TASK_NOT_PENDING, key)
-        spec = msgspec.structs.replace(task.spec, due_ms=max(command.due_ms, task.spec.due_ms))
-        return self._update_task(key, msgspec.structs.replace(task, spec=spec, attempt_id=command.attempt_id))
+        return self._update_task(key, msgspec.structs.replace(task, attempt_id=command.attempt_id))
 
     def _postpone(self, command: Postpone) -> ApplyResult:
         key, task = command.task_id.encode(), self._find_owned_task(command)

@@ -61,6 +61,7 @@ class TaskIndex:
         "_outbound_queues",
         "dead_letters",
         "dormant_marker_count",
+        "leased",
         "outbound_count",
         "unmarked",
     )
@@ -81,10 +82,15 @@ class TaskIndex:
         self.dead_letters = SortedKeys()
         """The ids of the dead letters."""
         self.dormant_marker_count = 0
+        self.leased = SortedKeys()
+        """The ids of the tasks whose attempt has started and not ended. They are in no queue."""
 
     def add(self, task: Task, key: bytes) -> None:
         if is_dead_letter(task):
             self.dead_letters.add(key)
+        elif isinstance(task, StoredTask) and task.attempt_id:
+            self.leased.add(key)
+            self.outbound_count += 1
         else:
             self._update_queue(task, key, is_added=True)
             self.dormant_marker_count += _has_failed_permanently(task)
@@ -98,6 +104,9 @@ class TaskIndex:
     def remove(self, task: Task, key: bytes) -> None:
         if is_dead_letter(task):
             self.dead_letters.remove(key)
+        elif isinstance(task, StoredTask) and task.attempt_id:
+            self.leased.remove(key)
+            self.outbound_count -= 1
         else:
             self._update_queue(task, key, is_added=False)
             self.dormant_marker_count -= _has_failed_permanently(task)

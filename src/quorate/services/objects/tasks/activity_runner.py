@@ -1,10 +1,11 @@
 """Runs the tasks that have side effects, activities and outbound HTTP requests, under a lease in the shard's log.
 
-1. The runner logs `StartAttempt`, which marks the task and postpones it by `LEASE_MS`. Only then does the attempt run.
+1. The runner logs `StartAttempt`, which marks the task and takes it out of its queue. Only then does the attempt run.
 2. While it runs, the runner renews the lease with the same command.
 3. The runner logs the outcome: a `Commit` that completes the task, or a `Postpone` that records the failure.
 
-A task that becomes due while it is marked has lost its runner. That counts as an attempt with an unknown outcome, so a
+The leader measures the lease on its monotonic clock, because the runner's wall clock may differ from its own. A marked
+task that stays unchanged for `LEASE_MS` has lost its runner. That counts as an attempt with an unknown outcome, so a
 side effect is never reported as certainly absent. The lease is only a failure detector: a success is accepted for as
 long as the task is pending, and a failure only from the attempt that holds the mark.
 
@@ -218,7 +219,7 @@ class ActivityRunner:
 
     async def _extend_lease(self, due: DueActivity) -> bool:
         """Take or renew the lease. Return False if the store refuses. Raises `TimeoutError`."""
-        command = StartAttempt(due.key.decode(), due.revision, due.task.attempt_id, self._host.wall_ms() + LEASE_MS)
+        command = StartAttempt(due.key.decode(), due.revision, due.task.attempt_id)
         async with asyncio.timeout((LEASE_MS - RENEWAL_INTERVAL_MS) / 1000):
             return await self._replicate(due.task, command)
 

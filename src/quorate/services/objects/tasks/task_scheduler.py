@@ -35,6 +35,7 @@ from quorate.objects.protocol.task_info import redact_url
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
+from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     NEEDS_NEWER_CODE,
     OVER_QUOTA,
@@ -42,6 +43,7 @@ from quorate.services.objects.execution.result import (
     is_rejection,
     is_retryable,
     needs_newer_code,
+    over_quota,
 )
 from quorate.services.objects.execution.task_outcomes import (
     MAX_ATTEMPTS,
@@ -63,7 +65,7 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.store import ApplyResult, ObjectsStore
 from quorate.services.objects.store.task_index import CALL_QUEUE, queue_of, task_slot
-from quorate.services.objects.tasks.activity_runner import RENEWAL_INTERVAL_MS, ActivityRunner
+from quorate.services.objects.tasks.activity_runner import LEASE_MS, ActivityRunner
 from quorate.services.objects.tasks.task_delivery import (
     MAX_DEFERRAL_MS,
     MIN_DEFERRAL_MS,
@@ -79,6 +81,8 @@ MAX_CONCURRENT_CALLS: Final = 64
 tasks are due.
 """
 MAX_OUTBOUND_QUEUES_PER_TICK: Final = 512
+LEASE_CHECK_INTERVAL_MS: Final = 250
+MAX_CHECKED_LEASES: Final = 2_048
 OFFER_POLL_INTERVAL_S: Final = 0.02
 STALLED_AFTER_MS: Final = 1_000
 MAX_STALLED: Final = 1_024
@@ -123,6 +127,7 @@ class TaskScheduler:
         run_transaction: Callable[[str, bytes, bytes, Callable[[RequestResult], None]], None],
         delivery: TaskDelivery,
         activities: ActivityRunner,
+        quota: Quota,
     ) -> None:
         """`run_transaction` receives a transaction's name, its arguments, the task id and a callback for the result.
 
@@ -134,7 +139,10 @@ class TaskScheduler:
         self._run_transaction: Final = run_transaction
         self._delivery: Final = delivery
         self._activities: Final = activities
-        self._leases_valid_until_ms = 0
+        self._quota: Final = quota
+        self._lease_ends_ms: dict[tuple[bytes, int], int] = {}
+        """When the lease of another node's attempt expires, by the id and the revision of its task."""
+        self._next_lease_check_ms = 0
         self._is_stopped = False
         self._is_tick_scheduled = False
         self._deliveries: Final = BackgroundTasks()
@@ -154,7 +162,7 @@ class TaskScheduler:
         """Stop tracking the running tasks after a leadership change. The leader starts those that are still pending."""
         self._running, self._transaction_start_ms, self._cursors = {}, {}, {}
         self._reset_count += 1
-        self._leases_valid_until_ms = self._group.now_ms() + RENEWAL_INTERVAL_MS
+        self._lease_ends_ms = {}  # No lease can be renewed without a leader.
         self._deliveries.cancel()
 
     def stop(self) -> None:
@@ -183,6 +191,21 @@ class TaskScheduler:
             self._start_due(CALL_QUEUE, now_ms, limit, limit - in_flight)
         for queue in self._due_outbound_queues(now_ms, MAX_OUTBOUND_QUEUES_PER_TICK):
             self._start_outbound(queue)
+        if len(self._store.tasks.index.leased) and self._group.now_ms() >= self._next_lease_check_ms:
+            self._expire_leases()
+
+    def _expire_leases(self) -> None:
+        """End the attempts whose lease was not renewed. The time counts only while this leader could run the task."""
+        tasks, now_ms, previous = self._store.tasks, self._group.now_ms(), self._lease_ends_ms
+        self._lease_ends_ms, self._next_lease_check_ms = {}, now_ms + LEASE_CHECK_INTERVAL_MS
+        for key in tasks.index.leased.take(b"", None, MAX_CHECKED_LEASES):
+            if key in self._running or (task := tasks.get_pending(key)) is None or not self._may_run(key, task):
+                continue
+            lease = key, tasks.revision_of(key)
+            end_ms = self._lease_ends_ms[lease] = previous.get(lease, now_ms + LEASE_MS)
+            if now_ms >= end_ms and self._activities.is_ready():
+                self._running[key] = queue_of(task.spec)
+                self._start_task(key, task)
 
     def _start_outbound(self, queue: str) -> None:
         runner = self._activities
@@ -245,8 +268,7 @@ class TaskScheduler:
 
     def _may_run(self, key: bytes, task: StoredTask) -> bool:
         """Return whether the task's slot is owned, and no prepared transaction may have replaced or cancelled it."""
-        # No lease can be renewed without a leader, so a new leader gives the runners time to do so.
-        if self._activities.is_running(key) or (task.attempt_id and self._group.now_ms() < self._leases_valid_until_ms):
+        if self._activities.is_running(key):
             return False
         ownership = self._store.ownership
         return (ownership.owns_all or ownership.owns(task_slot(task))) and not self._store.locks.is_task_locked(task)
@@ -264,6 +286,11 @@ class TaskScheduler:
         spec, task_id = task.spec, key.decode()
         if task.role is TaskRole.MARKER:
             self._spawn(key, partial(self._check_marker, key, task))
+            return
+        if spec.has_callbacks() and not task.attempt_id and self._quota.is_far_exceeded():
+            problem = over_quota().problem
+            assert problem is not None
+            self._wait_for_operator(key, problem.message)
             return
         if queue_of(spec) != CALL_QUEUE:
             due = DueActivity(key, self._store.tasks.revision_of(key), task)
@@ -325,7 +352,7 @@ class TaskScheduler:
         """Move a task to the end of its queue, without counting the attempt."""
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
-    def _wait_for_newer_code(self, key: bytes, reason: str) -> None:
+    def _wait_for_operator(self, key: bytes, reason: str) -> None:
         """Postpone a task for half as long as it has waited so far, without counting the attempt."""
         now_ms, task = self._group.wall_ms(), self._store.tasks.get_pending(key)
         failure = AttemptFailure(reason[:MAX_ERROR_CHARS], now_ms)
@@ -346,7 +373,7 @@ class TaskScheduler:
                 self._fail(key, task, problem, None)
                 return
             if problem.code == "unavailable" and problem.name == NEEDS_NEWER_CODE:
-                self._wait_for_newer_code(key, problem.message)
+                self._wait_for_operator(key, problem.message)
                 return
             if is_retryable(problem):
                 is_mismatch = problem.code == "invalid" or problem.name == UNKNOWN_TARGET
@@ -387,7 +414,7 @@ class TaskScheduler:
         elif is_offered:
             raise Deferred  # The node has no capacity.
         else:
-            self._wait_for_newer_code(key, needs_newer_code("the leader's code cannot run the task").message)
+            self._wait_for_operator(key, needs_newer_code("the leader's code cannot run the task").message)
 
     def _fail(self, key: bytes, task: StoredTask, problem: Problem, max_attempts: int | None) -> None:
         command = record_failure(key, task, problem, self._group.wall_ms(), max_attempts)
