@@ -291,6 +291,8 @@ class WorkerProcess:
         exit_code = await exited
         if exit_code == EXIT_RESTART or self._restart_requested:
             return None
+        if self._has_loaded:
+            _log.warning("a worker process ended unexpectedly (%s)", _describe_exit(exit_code))
         name = PROCESS_KILLED if exit_code in EXTERNAL_KILL_CODES else "ProcessEnded"
         return Problem("failed", name, f"the worker process exited during the call ({_describe_exit(exit_code)})")
 
