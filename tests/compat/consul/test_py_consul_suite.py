@@ -71,8 +71,10 @@ def test_every_test_in_scope_passes(suite: Path, module: str, tmp_path: Path) ->
     report = tmp_path / "report.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
     command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py"]
+    command += ["-p", "pytest_timeout", "-p", "pytest_asyncio.plugin"]  # The other plugins are slow to import.
     path = os.pathsep.join(filter(None, [str(CACHE / "plugins"), os.environ.get("PYTHONPATH")]))
-    subprocess.run(command, cwd=suite, env={**os.environ, "PYTHONPATH": path}, check=False)
+    environment = {**os.environ, "PYTHONPATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run(command, cwd=suite, env=environment, check=False)
     outcomes = parse_outcomes(report.read_text())
     assert outcomes
     assert {name for name, outcome in outcomes.items() if outcome != "passed"} == OUT_OF_SCOPE.keys() & outcomes.keys()

@@ -331,7 +331,8 @@ class Cluster:
             "members": peers,
             "services": [*self._services],
             "listen": {listener: f"127.0.0.1:{port}" for listener, port in listeners},
-            **({"join": True} if join else {}),
+            # Without `join = false`, a single node first waits 1.5 s for the members of an existing cluster.
+            **({"join": join} if join or len(peers) == 1 else {}),
             **({"protocol": self._protocol} if self._protocol is not None else {}),
             **self._settings,
         }

@@ -114,13 +114,16 @@ def test_cancelled_timer_stays_cancelled_after_a_restart() -> None:
     cluster = SlowReceiver()
     cluster.schedule(*[Task(cluster.call_in(2_000, n=n), ORIGIN) for n in (1, 10)])
     assert change(cluster, "cancel", list_tasks(cluster)[0]) is None
+    wall_ms = cluster.nodes.machine(cluster.leader).wall_ms()
     for node in range(3):
         cluster.nodes.kill(node, power_loss=True)
     for node in range(3):
         cluster.boot(node)
+        machine = cluster.nodes.machine(node)
+        machine.wall_offset_ms += wall_ms - machine.wall_ms()  # A new machine's clock can be many minutes behind.
     cluster.sleep(3)
     store = cluster.shard(cluster.leader).store
-    cluster.wait_until(lambda: not len(store.tasks), 600)  # The new leader's clock may be behind.
+    cluster.wait_until(lambda: not len(store.tasks))
     assert cluster.count() == 10
 
 
