@@ -48,7 +48,7 @@ help:
 	@echo "make lint         run only ruff, import-linter and mypy"
 	@echo "make format       format the code and apply ruff's fixes"
 	@echo "make lock         update requirements-dev.txt after a change of dependencies (ARGS=--upgrade for newer versions)"
-	@echo "make bench        compare with etcd, ZooKeeper, Redis and PostgreSQL, and redraw the charts; needs make peers"
+	@echo "make bench        compare with etcd, ZooKeeper, Redis, PostgreSQL and DBOS, and redraw the charts; needs make peers"
 	@echo "make docs         build the documentation site into site/; make docs-serve previews it"
 	@echo "make docs-images  regenerate the images in docs/images; needs make peers"
 	@echo "make dist         build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
@@ -147,7 +147,7 @@ format: $(VENV)/.stamp-dev
 	$(BIN)/ruff format .
 
 .PHONY: bench
-bench: $(VENV)/.stamp-dev
+bench: $(VENV)/.stamp-bench
 	$(BIN)/quorate compile || true
 	$(BIN)/python bench/production.py etcd --seconds 8 --json bench/results/production-etcd.json
 	$(BIN)/python bench/etcd.py --only put-100-1x1,put-100-8x32,range-100-1x1,range-100-8x32 \
@@ -157,6 +157,7 @@ bench: $(VENV)/.stamp-dev
 	$(BIN)/python bench/failover.py --kills 10 --zookeeper-stops 2 --rolling 1 --loads moderate --json bench/results/failover.json
 	@# The results are written even if a case misses its target, which makes the benchmark exit with an error.
 	-$(BIN)/python bench/objects.py --clients libraries --only one all transfer 'read strong' --json bench/results/objects.json
+	$(BIN)/python bench/objects.py --workflows --json bench/results/workflows.json
 	$(BIN)/python scripts/docs/make_charts.py
 
 .PHONY: docs
@@ -190,15 +191,16 @@ REQUIREMENT_run := .
 REQUIREMENT_compile := .[compile]
 REQUIREMENT_dev := .[dev]
 REQUIREMENT_integration := .[dev,integration]
+REQUIREMENT_bench := .[dev,bench]
 
-$(addprefix $(VENV)/.stamp-,run compile dev integration): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
+$(addprefix $(VENV)/.stamp-,run compile dev integration bench): $(VENV)/.stamp-%: pyproject.toml requirements-dev.txt
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 		echo "Quorate needs Python 3.11 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
 		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.11" >&2; \
 		exit 1; }
 	@echo "Installing Quorate$(REQUIREMENT_$*:.%=%) into $(VENV) ..."
 	@"$(PYTHON)" scripts/install_venv.py $(VENV) '$(REQUIREMENT_$*)'
-	@touch $@ $(VENV)/.stamp-run $(if $(filter dev integration,$*),$(VENV)/.stamp-compile $(VENV)/.stamp-dev)
+	@touch $@ $(VENV)/.stamp-run $(if $(filter dev integration bench,$*),$(VENV)/.stamp-compile $(VENV)/.stamp-dev)
 
 # Cache pytest's assertion rewriting once, so that the workers do not each repeat it.
 $(VENV)/.stamp-imported: $(VENV)/.stamp-dev

@@ -9,12 +9,15 @@ Each connection has one request in flight. The load generator competes with the 
 twice: with minimal clients, which show the capacity of the servers, and with the libraries that applications use
 (`quorate.AsyncObjects` and asyncpg).
 
-Exit code: 0 if all ratios meet their targets, 1 if one does not, 2 if PostgreSQL is not installed.
+`--workflows` instead compares completed workflows per second with DBOS on that PostgreSQL. See `bank.workflows`.
+
+Exit code: 0 if all ratios meet their targets, 1 if one does not, 2 if PostgreSQL or DBOS is not installed.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import json
 import tempfile
 import urllib.request
@@ -22,9 +25,9 @@ from pathlib import Path
 
 import uvloop
 
-from bank import classes, library_clients, raw_clients
+from bank import classes, library_clients, raw_clients, workflow_classes, workflows
 from bank.cases import ACCOUNTS, CASES, LatencyStats
-from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, QuorateNodes, exit_on_error
+from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, MissingSoftwareError, QuorateNodes, exit_on_error
 from harness.postgres import PostgresPair
 
 CLIENTS = {
@@ -88,6 +91,24 @@ def compare(options: argparse.Namespace, directory: Path) -> bool:
     return targets_met
 
 
+def compare_workflows(options: argparse.Namespace, directory: Path) -> None:
+    """Print the completed workflows per second of Quorate and DBOS. Only one system runs at a time."""
+    if importlib.util.find_spec("dbos") is None:
+        raise MissingSoftwareError("DBOS is not installed: pip install -e '.[bench]'")
+    with PostgresPair(directory) as postgres:
+        dbos_stats = workflows.load_dbos(postgres.url, options.connections, options.seconds)
+    settings = f'[objects]\ncode = "{workflow_classes.__file__}"\n'
+    with QuorateNodes(directory, service="objects", get_mode=objects_mode, settings=lambda _: settings) as nodes:
+        leader = next(endpoint for endpoint, mode in nodes.modes().items() if mode == "leader")
+        quorate_stats = uvloop.run(workflows.load_quorate(leader, options.connections, options.seconds))
+    results = {"Quorate": quorate_stats, "DBOS": dbos_stats}
+    for system, stats in results.items():
+        print(f"completed workflows, {system:8}{stats}")
+    if options.json is not None:
+        rates = {system: {"workflow": round(stats.per_second())} for system, stats in results.items()}
+        options.json.write_text(json.dumps(rates, indent=2))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--connections", type=int, default=64)
@@ -96,9 +117,12 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the calls per second to this file")
+    parser.add_argument("--workflows", action="store_true", help="compare workflows with DBOS")
     options = parser.parse_args()
     with exit_on_error(), tempfile.TemporaryDirectory(prefix="quorate-objects-") as directory:
-        if not compare(options, Path(directory)):
+        if options.workflows:
+            compare_workflows(options, Path(directory))
+        elif not compare(options, Path(directory)):
             raise BenchmarkError("a ratio is below its target")
 
 
