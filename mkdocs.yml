@@ -163,6 +163,7 @@ nav:
       - concepts/raft.md
       - concepts/zab.md
       - concepts/two-phase-commit.md
+      - concepts/sagas.md
       - concepts/state-machines.md
       - concepts/failure-detection.md
       - concepts/leases.md
@@ -224,6 +225,7 @@ nav:
           - zh/concepts/raft.md
           - zh/concepts/zab.md
           - zh/concepts/two-phase-commit.md
+          - zh/concepts/sagas.md
           - zh/concepts/state-machines.md
           - zh/concepts/failure-detection.md
           - zh/concepts/leases.md
