@@ -108,7 +108,9 @@ nav:
           - guides/object-activities.md
           - guides/pydantic.md
           - guides/object-testing.md
+          - guides/object-watches.md
           - guides/object-http.md
+          - guides/object-export.md
           - guides/object-upgrades.md
           - guides/read-consistency.md
           - guides/eventual-objects.md

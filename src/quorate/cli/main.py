@@ -33,7 +33,7 @@ SECTIONS = MappingProxyType(
             "task",
             "certs",
         ),
-        "Back up and recover": ("snapshot", "recover", "wal"),
+        "Back up and recover": ("snapshot", "export", "recover", "wal"),
         "Simulate and analyze": ("demo", "simulate", "check", "compare", "availability"),
     }
 )
@@ -47,6 +47,7 @@ _SUBPACKAGES = MappingProxyType(
         **dict.fromkeys(SECTIONS["Simulate and analyze"], "lab"),
         **dict.fromkeys(("up", "serve", "node", "agent", "schema"), "run"),
         "doctor": "doctor",
+        "export": "ops.migration",
     }
 )
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""

@@ -15,6 +15,7 @@ _ATTEMPT: Final = "quorate.services.objects.transactions.attempt"
 _RESULT_CACHE: Final = "quorate.services.objects.store.result_cache"
 _STORE: Final = "quorate.services.objects.store.store"
 _WORKER_CLIENT: Final = "quorate.services.objects.workers.client"
+_WATCHES: Final = "quorate.services.objects.routing.watches"
 _TABLE: Final = "quorate.services.common.table"
 
 
@@ -37,6 +38,20 @@ MUTANTS: Final = (
         "task_arguments_are_not_checked",
         "Pending tasks keep their meaning: code is accepted although it has renamed a field in a task's argument",
         Change("quorate.objects.model.schema", "if can_be_scheduled and (message", "if False and (message"),
+    ),
+    _mutant(
+        "watch_reads_any_replica_state",
+        "Watches never go backwards: a watch that resumes on a lagging node reads without a read index",
+        Change(_WATCHES, "STRONG_READ, READ_TIMEOUT_S", "type(STRONG_READ)(type(STRONG_READ.level).EVENTUAL), 3.0"),
+    ),
+    _mutant(
+        "watch_forgets_write_during_read",
+        "Watches deliver the final state: a write that is reported while the object is being read causes no new read",
+        Change(
+            _WATCHES,
+            "if owner is None or owner == shard:",
+            "if not watched.needs_read.clear() and owner in (None, shard):",
+        ),
     ),
     _mutant(
         "task_needs_no_schema",

@@ -182,6 +182,11 @@ MUTANTS: Final = (
         Change(_RETRY_STATE, "return NextStep.RETRY if self.is_in_doubt else NextStep.RAISE", "return NextStep.RAISE"),
     ),
     _mutant(
+        "watch_stays_on_former_shard",
+        "Watches deliver the final state: a shard releases a slot without telling the nodes that watch its objects",
+        Change(_STORE, "self.recent_writes.reset()  # Watches must follow", "pass  # Watches must follow"),
+    ),
+    _mutant(
         "primary_changes_in_doubt",
         "Exactly once: the client chooses a new id and primary, although an earlier attempt may have committed",
         Change(_RETRY_STATE, "self._is_transaction and not self.is_in_doubt", "self._is_transaction"),

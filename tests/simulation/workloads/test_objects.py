@@ -16,6 +16,7 @@ def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
     assert result.violation is None
     assert all(result.coverage[name] for name in ("calls completed", "transactions completed", "strong reads"))
+    assert result.coverage["watched states"]
     assert all(result.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
 
 

@@ -85,7 +85,7 @@ class Credentials:
         Raises:
             CliError: A certificate, key or token file is invalid.
         """
-        token = _load_token(Path(token_file)) if token_file else os.environ.get(TOKEN_ENV_VAR, "")
+        token = load_token(Path(token_file)) if token_file else os.environ.get(TOKEN_ENV_VAR, "")
         if not (ca or cert or token):
             return cls.from_directory(local_cluster_dir())
         source = click.get_current_context().get_parameter_source
@@ -100,7 +100,7 @@ class Credentials:
             if value and source(argument) is ParameterSource.COMMANDLINE
         ]
         return cls(
-            _create_tls_context(ca, cert, key) if ca or cert else None,
+            create_tls_context(ca, cert, key) if ca or cert else None,
             token,
             token,
             cli_flags="".join(flags),
@@ -109,7 +109,7 @@ class Credentials:
         )
 
 
-def _load_token(file: Path) -> str:
+def load_token(file: Path) -> str:
     """Return the first token in a file that has the format of a node's token file, or raise `CliError`."""
     for line in file.read_text(errors="replace").splitlines():
         if words := re.sub(r"(?:^|\s)#.*", "", line).split():
@@ -117,7 +117,7 @@ def _load_token(file: Path) -> str:
     raise CliError(f"{file} contains no token")
 
 
-def _create_tls_context(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
+def create_tls_context(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
     """Create a client TLS context, or raise `CliError` if the files are invalid."""
     import ssl
 

@@ -350,7 +350,7 @@ class AsyncObjects:
         path: str | None = build_path(object_type.name) + _encode_query(where or {}, order_by, prefix, limit)
         while path is not None and limit != 0:
             response = await self._read(cls, path, "", consistency, max_age)
-            page = msgspec.json.decode(response.body, type=_Page)
+            page = msgspec.json.decode(response.body, type=ListPage)
             with _report_schema_mismatch(f"an object of {cls.__name__}"):
                 instances = [object_type.from_json(item.key, item.state, item.revision) for item in page.objects]
             if limit is not None:
@@ -880,7 +880,7 @@ class _PageItem(msgspec.Struct):
     state: msgspec.Raw
 
 
-class _Page(msgspec.Struct):
+class ListPage(msgspec.Struct):
     """One page of an HTTP listing of replicated objects, with the path of the next page."""
 
     objects: list[_PageItem]

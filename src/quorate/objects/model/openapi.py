@@ -23,7 +23,9 @@ from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
 from quorate.objects.protocol.indexes import OPERATORS, PAGING_PARAMETERS, Index
 from quorate.objects.protocol.task_info import TaskPage
+from quorate.objects.protocol.watch_events import EVENT_STREAM
 
+CLASSES_EXTENSION: Final = "x-quorate-classes"
 _RESPONSE_HEADERS: Final = (
     ("quorate-token", "The session token, which includes that of the request. Send it unchanged with the next request"),
     ("quorate-shard", "In a sharded cluster, where to send requests for this key: `SHARD; leader=NODE; map=VERSION`"),
@@ -88,6 +90,14 @@ class Problem(msgspec.Struct):
     attributes: Annotated[dict[str, Any], msgspec.Meta(description="The attributes of an `ObjectError`")] = {}
 
 
+class ClassSummary(msgspec.Struct):
+    """One class in `CLASSES_EXTENSION`, which also names the classes that have no paths."""
+
+    name: str
+    is_eventual: bool
+    can_list: bool
+
+
 def build_openapi(
     title: str, object_types: Mapping[str, ObjectType[Any]], transactions: Mapping[str, RemoteFunction]
 ) -> bytes:
@@ -113,6 +123,10 @@ def build_openapi(
         "openapi": "3.1.0",
         "info": {"title": title, "version": "1"},
         "paths": paths,
+        CLASSES_EXTENSION: {
+            name: ClassSummary(object_type.cls.__name__, object_type.is_eventual, "list" not in object_type.disabled)
+            for name, object_type in object_types.items()
+        },
         "security": [{}, {"token": []}],  # only nodes that have `objects.token_file` require one
         "components": {
             "schemas": schemas.components,
@@ -138,6 +152,8 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
     else:
         statuses = () if object_type.has_defaults else ("404",)
         operations["get"] = _operation(tag, "Read", f"get_{name}", state, statuses, schemas)
+        if not object_type.is_eventual:
+            _describe_watch(operations["get"])
     if "delete" not in object_type.disabled:
         existed = {"type": "boolean", "description": "Whether the object existed"}
         operations["delete"] = _operation(tag, "Delete", f"delete_{name}", existed, ("504",), schemas)
@@ -152,6 +168,22 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
         elif http_method != "get":
             operation["parameters"] = [{**_IDEMPOTENCY_KEY}]
     return paths
+
+
+def _describe_watch(operation: dict[str, Any]) -> None:
+    """Add the server-sent events to the operation that reads an object."""
+    operation["description"] = (
+        f"With `accept: {EVENT_STREAM}`, watch the object. Each message has the latest fields as its data and the "
+        "revision as its id. A `missing` event takes the place of status 404, and a `problem` event ends the stream."
+    )
+    operation["responses"]["200"]["content"][EVENT_STREAM] = {"schema": {"type": "string"}}
+    last_event_id = {
+        "name": "last-event-id",
+        "in": "header",
+        "schema": {"type": "string"},
+        "description": "A watch omits its first event if the object still has this revision",
+    }
+    operation["parameters"] = [last_event_id]
 
 
 def _task_paths(schemas: _SchemaRegistry) -> dict[str, Any]:

@@ -8,7 +8,7 @@ Start with `router`, which runs once on every node, and `shard`, which runs once
 parts:
 
 - `http` parses client requests, and `browse` serves the console's data browser.
-- `routing` finds the shard and the node for each request.
+- `routing` finds the shard and the node for each request, and follows watched objects.
 - `execution` batches, retries and commits calls, and serves reads.
 - `transactions` runs transactions, with two-phase commit if they span several shards.
 - `tasks` runs scheduled calls, transactions and HTTP requests.

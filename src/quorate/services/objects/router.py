@@ -520,6 +520,7 @@ class ObjectsRouter:
         return {
             "in_flight": self._forwarder.pending_count(),
             "running_requests": self._worker.in_flight_count(),
+            "watches": self.watches.watcher_count,
             "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
             "workers_failing": int(self._worker.is_failing()),
             **self.eventual.stats(),

@@ -6,6 +6,7 @@ The frame format is defined in `quorate.lab.simulation.harness.framed_wire`.
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from typing import Final, Literal, cast
 
 import msgspec
@@ -15,14 +16,19 @@ from quorate.lab.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStat
 from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import ConsistencyLevel, FrontendConfig
-from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult, unavailable
 from quorate.services.objects.router import ObjectsRouter
+from quorate.services.objects.routing.watches import Watcher
 
 DEADLINE_S: Final = 2.0
 DELETE: Final = "delete"
 """The value of `Request.name` that deletes the object instead of calling a method."""
 LIST: Final = "list"
 """The value of `Request.name` that lists keys. It takes [after key, limit] and returns [keys, has more]."""
+WATCH: Final = "watch"
+"""The value of `Request.name` that opens a connection's watch or, with `again`, waits for its next state."""
+HEARTBEAT_S: Final = 1.0
+"""A watch without a new state replies with an empty result after this time."""
 TASKS: Final = "tasks"
 """The value of `Request.kind` for tasks. `name` is "list" with a query as the arguments, or "retry" or "cancel"."""
 
@@ -79,7 +85,7 @@ class FramedServer:
         if self._server is not None:
             self._server.close()
 
-    async def handle_request(self, body: bytes) -> bytes:
+    async def handle_request(self, body: bytes, connection: _Connection) -> bytes:
         """Execute an encoded `Request` and return the encoded `Reply`."""
         request = msgspec.msgpack.decode(body, type=Request)
         if request.kind == TASKS:
@@ -89,6 +95,8 @@ class FramedServer:
             options = ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
             page = await self.frontend.list(request.kind, after_key, limit, options, DEADLINE_S)
             result = msgspec.structs.replace(page.result, value=msgspec.json.encode((page.keys, page.has_more)))
+        elif request.name == WATCH:
+            result = await connection.watch(request)
         elif not request.key:
             result = await self.frontend.run(
                 request.name,
@@ -137,6 +145,16 @@ class _Connection(asyncio.Protocol):
         self._server = server
         self._frames = FrameDecoder(min_frame_bytes=REQUEST_HEADER.size)
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._watcher: Watcher | None = None
+        self._cleanup = ExitStack()
+
+    async def watch(self, request: Request) -> RequestResult:
+        if not request.again:
+            target = ObjectName(request.kind, request.key)
+            self._watcher = self._cleanup.enter_context(self._server.frontend.watches.watch(target))
+        if self._watcher is None:
+            return unavailable("the watch was on another connection")
+        return await self._watcher.next(HEARTBEAT_S if request.again else None) or RequestResult()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -152,9 +170,10 @@ class _Connection(asyncio.Protocol):
             self.transport.abort()
 
     async def _respond(self, request_id: int, body: bytes) -> None:
-        reply = await self._server.handle_request(body)
+        reply = await self._server.handle_request(body, self)
         self.transport.write(encode_reply(request_id, ReplyStatus.DONE, reply))
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._cleanup.close()
         for task in [*self._tasks]:
             task.cancel()

@@ -21,6 +21,7 @@ from quorate.lab.simulation.workloads.objects.observed_store import ObservedStor
 from quorate.lab.simulation.workloads.objects.releases import load_release, new_methods
 from quorate.lab.simulation.workloads.objects.restores import find_restore_violations
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
+from quorate.lab.simulation.workloads.objects.watches import run_with_watch
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.objects.model.loader import UserCode
 from quorate.services.objects.service import make_service
@@ -60,6 +61,7 @@ def _create_scenario(workload: Workload) -> Scenario:
         loss_times_s = [injection.at_s for injection in plan.injections if injection.fault in CODE_LOSING_FAULTS]
         history.may_lose_code = lambda: any(at_s <= world.simulation.now_s for at_s in loss_times_s)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
+    client = partial(run_with_watch, client, client_type.cells)
     check_restores = partial(find_restore_violations, workload, client_type.cells, _make_observed_objects)
     return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores)
 
@@ -72,6 +74,7 @@ OBJECTS: Final = SimulatedService(
     required_coverage=(
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
+        *("watched states", "watches interrupted"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
         *("dead letters retried", "tasks cancelled", "request ids replaced", *COVERAGE_KEYS.values(), HANDED_OVER_KEY),
     ),
