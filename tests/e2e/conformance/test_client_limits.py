@@ -34,18 +34,14 @@ def node_settings() -> Mapping[str, Any]:
 def connect_and_watch(driver: Driver, credential: Credential, source: str) -> Client:
     client = driver.connect(credential, source)
     assert client.read("watched") is not None
-    if driver.has_watches:
-        client.watch("watched")
+    client.watch("watched")
     return client
 
 
 def assert_notified(driver: Driver, writer: Client, watchers: list[Client]) -> None:
     writer.write("watched", b"new" + (writer.read("watched") or b""))
     for watcher in watchers:
-        if driver.has_watches:
-            watcher.wait_for_change()
-        else:
-            assert watcher.read("watched")
+        watcher.wait_for_change()
 
 
 @pytest.mark.parametrize("attack", ATTACKER_ADDRESSES)

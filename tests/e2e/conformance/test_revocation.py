@@ -53,18 +53,15 @@ def test_revocation_ends_only_the_streams_of_that_credential(driver: Driver) -> 
     writer.write("watched", b"old")
     assert not is_refused(reader)
     kept, revoked = driver.connect(ann), driver.connect(bob)
-    if driver.has_watches:
-        kept.watch("watched")
-        revoked.watch("watched")
+    kept.watch("watched")
+    revoked.watch("watched")
     driver.revoke(bob)
     driver.node.send(signal.SIGHUP)
     eventually(lambda: is_refused(reader), "an open connection has lost its access")
-    if driver.has_watches:
-        with pytest.raises(ENDED):
-            revoked.wait_for_change()
+    with pytest.raises(ENDED):
+        revoked.wait_for_change()
     writer.write("watched", b"new")
-    if driver.has_watches:
-        kept.wait_for_change()
+    kept.wait_for_change()
 
 
 @pytest.mark.parametrize("service", ["etcd"])

@@ -77,8 +77,6 @@ class Driver(ABC):
     client_type: ClassVar[type[Client]]
     root: ClassVar[Credential]
     """A credential with all permissions."""
-    has_watches: ClassVar[bool] = True
-    """Whether the protocol has a stream or a blocking request."""
 
     def __init__(self, cluster: Cluster) -> None:
         """Prepare the service of a running node."""

@@ -418,16 +418,21 @@ class ObjectsClient(HttpClient):
         self.socket.sendall(b"POST / HTTP/1.1\r\n")
 
     def watch(self, key: str) -> None:
-        raise NotImplementedError
+        self.extra_headers = {"accept": "text/event-stream"}
+        self.send("GET", f"/entry/{key}")
+        self.wait_for_change()
 
     def wait_for_change(self) -> None:
-        raise NotImplementedError
+        received = b""
+        while not re.search(rb"\nid: \d+\ndata: .*\n\n", received):
+            if not (data := self.socket.recv(1 << 16)):
+                raise ConnectionResetError(f"the stream has ended: {received!r}")
+            received += data
 
 
 class ObjectsDriver(FileCredentialDriver):
     service = "objects"
     client_type = ObjectsClient
-    has_watches = False
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
