@@ -45,15 +45,6 @@ MUTANTS: Final = (
         Change(_WATCHES, "STRONG_READ, READ_TIMEOUT_S", "type(STRONG_READ)(type(STRONG_READ.level).EVENTUAL), 3.0"),
     ),
     _mutant(
-        "watch_forgets_write_during_read",
-        "Watches deliver the final state: a write that is reported while the object is being read causes no new read",
-        Change(
-            _WATCHES,
-            "if owner is None or owner == shard:",
-            "if not watched.needs_read.clear() and owner in (None, shard):",
-        ),
-    ),
-    _mutant(
         "task_needs_no_schema",
         "Pending tasks keep their meaning: a task is stored without the number of the schema of its arguments",
         Change("quorate.objects.worker.history", "replace(spec, schema=number, body=body)", "replace(spec, body=body)"),

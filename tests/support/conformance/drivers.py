@@ -428,6 +428,8 @@ class ObjectsClient(HttpClient):
             if not (data := self.socket.recv(1 << 16)):
                 raise ConnectionResetError(f"the stream has ended: {received!r}")
             received += data
+            if b"urn:quorate:problem" in received:
+                raise Refused(received.decode())
 
 
 class ObjectsDriver(FileCredentialDriver):

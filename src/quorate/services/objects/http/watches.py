@@ -27,6 +27,8 @@ from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.http.common import RequestError, problem_response
 from quorate.services.objects.routing.watches import Watcher, WatchHub, is_failure
 
+MAX_CONNECTION_SHARE: Final = 0.75
+"""The fraction of the listener's connections that watches may use, so that calls always have room."""
 STALL_TIMEOUT_S: Final = 10.0
 _HEADERS: Final = (("cache-control", "no-store"), ("x-accel-buffering", "no"))
 """Without the second header, nginx would hold events back until its buffer is full."""
@@ -40,7 +42,7 @@ _TOO_MANY: Final = Problem(
     "unavailable",
     "TooManyWatches",
     "this node has too many watches, and this client has the largest share: close some, use another node, or raise "
-    "limits.max_connections, of which watches may use half",
+    "limits.max_connections",
 )
 _STOPPING: Final = Problem("unavailable", "Unavailable", "this node is stopping")
 
@@ -55,7 +57,7 @@ def outage_response(problem: Problem) -> Response:
 
 
 class WatchRoutes:
-    """Admits watches, and streams their events. Watches may use half of the connections, so calls always have room."""
+    """Admits watches, and streams their events."""
 
     def __init__(self, hub: WatchHub, config: FrontendConfig) -> None:
         self._hub = hub
@@ -77,7 +79,8 @@ class WatchRoutes:
 
     def _make_room(self, client: ClientId) -> bool:
         """Return whether the client may add a watch. If necessary, end one of a client that has more."""
-        if 2 * len(self._watchers) < self._config.connections.limit(self._config.limits.max_connections):
+        max_connections = self._config.connections.limit(self._config.limits.max_connections)
+        if len(self._watchers) < MAX_CONNECTION_SHARE * max_connections:
             return True
         if (victim := self._watchers.find_victim(client)) is not None:
             self._watchers.remove(victim)

@@ -12,6 +12,7 @@ from quorate.lab.simulation.harness.cluster import client_host, node_host
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
+from quorate.services.objects.execution.result import await_result
 from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.routing import watches
 from quorate.services.objects.shard import ShardFrontend
@@ -23,7 +24,7 @@ from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 
 
 class WatchedCluster(Cluster):
-    """Simulated nodes with HTTP listeners that have room for ten watches each, and two client machines."""
+    """Simulated nodes with HTTP listeners that have room for 15 watches each, and two client machines."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -109,6 +110,26 @@ def test_watch_sees_a_write_that_arrives_in_a_snapshot(monkeypatch: pytest.Monke
     assert restored
 
 
+def test_slow_read_neither_hides_a_write_nor_reaches_a_later_watcher(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def delayed_result(start: Any) -> Any:
+        return await asyncio.sleep(0.5, await await_result(start))
+
+    monkeypatch.setattr(watches, "await_result", delayed_result)
+    cluster = WatchedCluster(node_count=1)
+    seen = cluster.watch(0)
+
+    def write_during_a_read() -> None:
+        cluster.sleep(2)
+        cluster.add(0, APPLES, 1)
+        cluster.sleep(0.1)
+        cluster.add(0, APPLES, 1)
+
+    write_during_a_read()
+    cluster.wait_until(lambda: seen == [0, 1, 2], 5)
+    write_during_a_read()
+    assert cluster.watch(0) == [4]
+
+
 def test_watch_fails_while_its_object_stays_locked() -> None:
     cluster = WatchedCluster(node_count=1)
     seen = cluster.watch(0)
@@ -119,12 +140,12 @@ def test_watch_fails_while_its_object_stays_locked() -> None:
 
 def test_one_client_cannot_take_all_watches() -> None:
     cluster = WatchedCluster(node_count=1)
-    greedy = [cluster.watch(0) for _ in range(11)]
+    greedy = [cluster.watch(0) for _ in range(16)]
     assert "too many watches" in str(greedy.pop())
     seen = cluster.watch(0, client=1)
     cluster.add(0, APPLES, 1)
     cluster.wait_until(lambda: "too many watches" in str(greedy[-1]))
-    assert [*greedy[:-1], seen] == 10 * [[0, 1]]
+    assert [*greedy[:-1], seen] == 15 * [[0, 1]]
 
 
 def test_recording_stops_when_nothing_reads_it() -> None:
