@@ -25,7 +25,6 @@ from quorate.objects.protocol.messages import (
     SetSchemas,
     timeout_result,
 )
-from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.workers.supervisor import Spawn, WorkerOptions, WorkerProcess
 
 _log = logging.getLogger(__name__)
@@ -59,7 +58,6 @@ class ActivityPool:
         self._current: _ActivityProcess | None = None
         self._retired: list[_ActivityProcess] = []
         self._schemas: SetSchemas | None = None
-        self._tasks: Final = BackgroundTasks()
 
     @property
     def is_failing(self) -> bool:
@@ -129,7 +127,7 @@ class ActivityPool:
                 self._on_exit(process, "the activity process was killed, because another activity was stuck in it")
         if not process.assigned and process in self._retired:
             self._retired.remove(process)
-            self._tasks.spawn(process.supervisor.stop())
+            process.supervisor.stop_nowait()
         self._on_result(result)
 
 

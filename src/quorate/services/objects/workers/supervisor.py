@@ -223,9 +223,14 @@ class WorkerProcess:
             self._in_flight.pop(message.work_id, None)
         self._pipe.send(message)
 
-    async def stop(self) -> None:
+    def stop_nowait(self) -> None:
+        """Kill the process in the next iteration of the event loop, and do not restart it."""
         if self._supervisor_task is not None:
             self._supervisor_task.cancel()
+
+    async def stop(self) -> None:
+        self.stop_nowait()
+        if self._supervisor_task is not None:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._supervisor_task
 
