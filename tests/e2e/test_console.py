@@ -34,7 +34,7 @@ from tests.support.etcd.servers import require_etcd, running_etcdctl
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
-from tests.support.zookeeper.curator import JARS, JAVA
+from tests.support.zookeeper.curator import JARS, compile_program
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Locator, Page, Route
@@ -374,10 +374,10 @@ def test_curator_semaphore_waiters_are_not_holders(
     up: UpCommand, operator: Page, start_holder: Any, tmp_path: Path
 ) -> None:
     program = ROOT / "tests" / "compat" / "zookeeper" / "CuratorSemaphore.java"
-    command = [*JAVA, str(program), f"127.0.0.1:{up.ports['zookeeper']}", "/curator", "2"]
+    command = [*compile_program(program, tmp_path), f"127.0.0.1:{up.ports['zookeeper']}", "/curator", "2"]
 
     def contend(owner: str) -> Any:
-        # Java first compiles the program, which must not count against the time that the page has to update.
+        # Java is slow to start, which must not count against the time that the page has to update.
         release = start_holder([*command, owner, str(tmp_path / owner)])
         eventually((tmp_path / owner).exists, f"the client of {owner} has connected", 120)
         return release
