@@ -248,14 +248,15 @@ def test_orders_stock_and_ledger_agree_after_faults(
     charges = {key: (entry["cents"], entry["receipt"]) for key, entry in ledger.items() if entry["status"] == "charged"}
     assert charges == {key: (order.cents, order.detail) for key, order in paid.items()}
 
+    assert {order.points > 0 for order in paid.values()} == {False, True}, "both releases have completed orders"
+    check_faults_happened(cluster, buyers.cards, ledger)
+
+
+def check_faults_happened(cluster: Cluster, cards: dict[str, str], ledger: dict[str, Any]) -> None:
     # A voided key with a charge request is a charge that arrived too late. Crashes can void an order with any card.
-    outcomes = Counter(
-        (buyers.cards[key], entry["status"]) for key, entry in ledger.items() if entry["charge_requests"]
-    )
-    print(outcomes)
+    outcomes = Counter((cards[key], entry["status"]) for key, entry in ledger.items() if entry["charge_requests"])
     assert outcomes.keys() >= {("declines", "declined"), ("drops", "charged"), ("hangs", "voided")}
     assert outcomes["works", "charged"] > ORDERS / 2
-    assert {order.points > 0 for order in paid.values()} == {False, True}, "both releases have completed orders"
     assert len(shard_list(cluster)["shards"]) == 4
     logs = "".join(node.log_text() for node in cluster.nodes)
     for cause in ("charge timed out after 2 s", "RemoteDisconnected"):
