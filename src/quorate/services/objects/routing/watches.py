@@ -38,6 +38,9 @@ POLL_HOLD_S: Final = 0.8 * RESEND_INTERVAL_S
 POLL_TIMEOUT_S: Final = 2.0
 POLL_PAUSE_S: Final = 0.025
 """The pause between two polls, which limits how often a frequently written object is read and sent."""
+PAUSE_PER_WATCHER_S: Final = 0.001
+MAX_PAUSE_S: Final = 1.0
+"""An object with many watchers is sent less often. Without a pause, 1,000 of them made its calls six times slower."""
 READ_TIMEOUT_S: Final = 3.0
 WAKE_WORK: Final = 100
 """The scheduler is charged this much for each task that is woken to read or to send a state."""
@@ -144,6 +147,8 @@ class WatchHub:
         result = await await_result(read)
         assert result is not None, "reading the fields has no effects"
         await self._wake(partial(watcher.deliver, result) for watcher in watchers)
+        if (pause_s := len(watchers) * PAUSE_PER_WATCHER_S) > POLL_PAUSE_S:
+            await asyncio.sleep(min(pause_s, MAX_PAUSE_S))
         return None if is_failure(result) else result.token.indexes[0][0]
 
     async def _poll(self, shard: ShardId) -> None:
