@@ -68,6 +68,8 @@ def record_failure(
         _log.error("giving up on this run of the cron task %s: %s", target, error)
     elif spec.on_error is None:
         _log.error("giving up on task %s, which becomes dead letter %s: %s", target, key.decode(), error)
+    elif is_unknown:
+        _log.warning("task %s has failed with an unknown outcome, which its callback is told: %s", target, error)
     failure = TaskFailure(problem.name, problem.message, is_unknown, attempts, spec.name or None, _details_of(problem))
     successors = _successors(key, task, spec.on_error, msgspec.json.encode(failure), now_ms, is_secret)
     return replace(retry, due_ms=now_ms, failure=AttemptFailure(error, now_ms, True), successors=successors)
