@@ -35,6 +35,31 @@ MUTANTS: Final = (
         Change(_WORKER_CLIENT, " or is_unknown_target(problem)", ""),
     ),
     _mutant(
+        "index_keeps_old_values",
+        "An index equals a full scan: a write adds the entry for its new value, but keeps the previous one",
+        Change("quorate.services.objects.store.indexes", "if new.get(index_id) != value:", "if index_id not in new:"),
+    ),
+    _mutant(
+        "snapshot_loses_indexes",
+        "An index equals a full scan: the objects of a snapshot are not indexed",
+        Change(_STORE, "_OBJECTS_TABLE_INDEX: indexes.load,", ""),
+    ),
+    _mutant(
+        "purge_keeps_index_entries",
+        "An index equals a full scan: the source of a slot move deletes the objects, but not their entries",
+        Change(_STORE, "< end:\n                self._reindex(key, None)", "< end:"),
+    ),
+    _mutant(
+        "query_before_backfill",
+        "A query finds every match: a new index answers queries before all objects have entries",
+        Change("quorate.services.objects.routing.listing", "if count := store", "if count := 0 and store"),
+    ),
+    _mutant(
+        "backfill_ignores_revisions",
+        "A backfill changes no field: its commit overwrites a concurrent write",
+        Change("quorate.services.objects.schemas.backfill", "tuple([(key, rows[key][0]) for key, _ in writes])", "()"),
+    ),
+    _mutant(
         "task_arguments_are_not_checked",
         "Pending tasks keep their meaning: code is accepted although it has renamed a field in a task's argument",
         Change("quorate.objects.model.schema", "if can_be_scheduled and (message", "if False and (message"),

@@ -23,6 +23,9 @@ INCOMPATIBLE: Final = "incompatible change"
 """A field is renamed without an upgrade. This release must be refused, and is then rolled back."""
 RENAMED_ARGUMENT: Final = "renamed argument"
 """A field is renamed in the argument of a task that is always pending. This release must be refused too."""
+TOGGLED_INDEX: Final = "toggled index"
+"""Adds an index, or drops it if the previous release has it. It accompanies every change that is not refused."""
+INDEX_KEYS: Final = ("rollouts that drop an index", "rollouts that add an index")
 REFUSED_CHANGES: Final = (INCOMPATIBLE, RENAMED_ARGUMENT)
 COVERAGE_KEYS: Final = MappingProxyType(
     {
@@ -122,6 +125,9 @@ class ReleaseOperator:
         self._change = self._changes.pop()
         self._cluster.release_count += 1
         self._target = (*self._stable, f"{self._change} {self._cluster.release_count}")
+        if self._change not in REFUSED_CHANGES:
+            self._target += (f"{TOGGLED_INDEX} {self._cluster.release_count}",)
+            self._world.coverage[INDEX_KEYS[has_toggled_index(self._target)]] += 1
         self._remaining = self._random.sample([*self._world.in_service], len(self._world.in_service))
         if self._change in REFUSED_CHANGES:
             del self._remaining[max(self._random.randrange(len(self._remaining)), 1) :]
@@ -154,6 +160,10 @@ class ReleaseOperator:
         if self._cluster.is_up(node):
             restart = world.stop(node) if self._random.random() < 0.5 else world.crash(node)
             world.simulation.after(self._random.uniform(0, GRACEFUL_STOP_S), restart)
+
+
+def has_toggled_index(release: tuple[str, ...]) -> bool:
+    return sum(change.startswith(TOGGLED_INDEX) for change in release) % 2 == 1
 
 
 def _has_cells(router: ObjectsRouter) -> bool:

@@ -28,7 +28,7 @@ from quorate.lab.simulation.workloads.objects.checker import (
 )
 from quorate.lab.simulation.workloads.objects.chores import CHORE_KEYS, CHORE_LOG, chore_of
 from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
-from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, TASKS, Reply, Request
+from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, QUERY, TASKS, Reply, Request
 from quorate.lab.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 from quorate.net.http1.client import ClientResponse
 from quorate.objects.protocol.messages import NEWER_SCHEMA, Problem
@@ -39,6 +39,7 @@ from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.api import ConsistencyLevel
 from quorate.services.objects.execution.result import shard_failure
 from quorate.services.objects.http.common import problem_response
+from quorate.services.objects.routing.listing import INDEX_NOT_READY
 
 CALL_TIMEOUT_S: Final = 3.0
 """Longer than the frontend's deadline, so that the client normally receives the frontend's own timeout error."""
@@ -46,6 +47,7 @@ HISTORY_KEY: Final = "history"
 MAX_ATTEMPTS: Final = 6
 RETRY_REJECTION_PROBABILITY: Final = 0.15
 RETRY_DELAY_S: Final = 0.1
+BACKFILL_TIMEOUT_S: Final = 30.0
 TASK_TIMEOUT_S: Final = 30.0
 """The time within which all scheduled tasks must run after the last fault."""
 
@@ -78,7 +80,28 @@ class WorkloadClient:
     def activities(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the activities from which the client chooses. The more frequent ones occur twice."""
         writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate]
-        return [*writes, self.use_journals, self.use_chores, self.read, self.read]
+        return [*writes, self.use_journals, self.use_chores, self.query_cells, self.read, self.read]
+
+    async def query_cells(self) -> None:
+        """Query an index. Sizes only grow, so every cell that a recent write has taken to the minimum must appear."""
+        world, history = self._world, self._history
+        sizes = {key: size for record in history.requests[-100:] for key, size in record.written_versions.items()}
+        field, minimum = world.random.choice([("parity", 0), ("size", world.random.choice([0, *sizes.values()]))])
+        order_by, limit = world.random.choice(["key", "-key"]), world.random.choice([5, 100])
+        try:
+            reply = await self._send(Request(QUERY, msgspec.json.encode((field, minimum, order_by, limit))))
+        except (Refused, OutcomeUnknown):
+            return
+        if reply.problem is not None:
+            world.coverage["queries refused during a backfill"] += reply.problem.name == INDEX_NOT_READY
+        elif (keys := msgspec.json.decode(reply.result)) is not None:
+            required = [key for key in self.cells if sizes.get(key, -1) >= minimum]
+            missing = [key for key in required if key not in keys and not history.losses.is_slot_affected(key)]
+            if missing or keys != sorted({*keys}, reverse=order_by == "-key"):
+                world.fail(
+                    "indexes", f"the query {field} >= {minimum} by {order_by} returned {keys}, without {missing}"
+                )
+            world.coverage["queries"] += 1
 
     # --- writes --------------------------------------------------------------------------------
 
@@ -436,8 +459,25 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
         for check, text in history.violations(logs):
             world.fail(check, text)
             return
+        await _check_indexes(client, world, {key: len(log) for key, log in logs.items()})
         await _check_deletions(client, world)
         await _check_chores(client, world)
+
+
+async def _check_indexes(client: StateMachineClient, world: ClientWorld, sizes: dict[str, int]) -> None:
+    """Check that every index becomes ready, and then orders the cells as their logs do."""
+    for field, modulus in (("size", 1 << 62), ("parity", 2)):
+        order_by = world.random.choice([field, f"-{field}"])
+        try:
+            async with asyncio.timeout(BACKFILL_TIMEOUT_S):
+                reply = await _call_until_done(client, Request(QUERY, msgspec.json.encode((field, 0, order_by, 5))))
+        except TimeoutError:
+            world.fail("indexes", f"the index of {field} never became ready")
+            return
+        scanned = sorted([(size % modulus, key) for key, size in sizes.items() if size], reverse=order_by != field)
+        keys = msgspec.json.decode(reply.result)
+        if keys is not None and [key for key in keys if key in sizes] != [key for _, key in scanned]:
+            world.fail("indexes", f"a query by {order_by} returned {keys}, but a full scan finds {scanned}")
 
 
 async def _check_deletions(client: StateMachineClient, world: ClientWorld) -> None:
@@ -516,6 +556,7 @@ async def _call_until_done(client: StateMachineClient, request: Request) -> Repl
             continue
         if reply.problem is None:
             return reply
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
 def get_history(world: ClientWorld) -> ObjectsHistory:

@@ -42,7 +42,11 @@ class FollowUp:
 
 
 class CellBase(Object):
-    """The methods of `Cell`, which stores the ids of the requests that changed it. `releases` adds the fields."""
+    """The methods of `Cell`, which stores the ids of the requests that changed it. `releases` adds the log."""
+
+    size: int = 0
+    """The version after the last `touch`. Every release indexes it, and some index `parity` too."""
+    parity: int = 0
 
     def _log(self) -> list[str]:
         log: list[str] = next(value for name, value in vars(self).items() if name.startswith(LOG_FIELD))
@@ -57,6 +61,7 @@ class CellBase(Object):
         if not self._log():
             self._schedule_reminder()
         self._log().append(id)
+        self.size, self.parity = self.look(), self.look() % 2
         for name in vars(self):
             if name.startswith("length"):
                 setattr(self, name, self.look())  # Older code must no longer rewrite this cell.

@@ -7,16 +7,25 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from functools import lru_cache
 from typing import Final, Literal, cast
 
 import msgspec
 
 from quorate.common.runtime.framing import FrameDecoder, FrameError
 from quorate.lab.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
+from quorate.objects.model.schema import parse_schema
+from quorate.objects.protocol.indexes import Condition, Query
 from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import ConsistencyLevel, FrontendConfig
-from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult, unavailable
+from quorate.services.objects.execution.result import (
+    STRONG_READ,
+    KeyPage,
+    ObjectReadOptions,
+    RequestResult,
+    unavailable,
+)
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.routing.watches import Watcher
 
@@ -29,8 +38,14 @@ WATCH: Final = "watch"
 """The value of `Request.name` that opens a connection's watch or, with `again`, waits for its next state."""
 HEARTBEAT_S: Final = 1.0
 """A watch without a new state replies with an empty result after this time."""
+QUERY: Final = "query"
+"""The value of `Request.name` that pages through a query. It takes [field, minimum, order, page size], and returns the
+keys, or null if the node's code does not index the field.
+"""
 TASKS: Final = "tasks"
 """The value of `Request.kind` for tasks. `name` is "list" with a query as the arguments, or "retry" or "cancel"."""
+
+_parse_schema: Final = lru_cache(maxsize=64)(parse_schema)
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -90,6 +105,8 @@ class FramedServer:
         request = msgspec.msgpack.decode(body, type=Request)
         if request.kind == TASKS:
             result = await self._handle_task_request(request)
+        elif request.name == QUERY:
+            result = await self._query(request)
         elif request.name == LIST:
             after_key, limit = msgspec.json.decode(request.arguments, type=tuple[str, int])
             options = ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
@@ -127,6 +144,21 @@ class FramedServer:
             )
         reply = Reply(result.value, result.problem, result.token, result.age_ms, result.revision)
         return msgspec.msgpack.encode(reply)
+
+    async def _query(self, request: Request) -> RequestResult:
+        field, minimum, order_by, limit = msgspec.json.decode(request.arguments, type=tuple[str, int, str, int])
+        if (catalogue := self.frontend.catalogue) is None:
+            return unavailable("the code is not loaded")
+        if (index := _parse_schema(catalogue.schema).classes[request.kind].indexes.get(field)) is None:
+            return RequestResult(b"null")
+        condition = Condition(index.id, index.encode(minimum))
+        query = Query(request.kind, (condition,), condition if field in order_by else None, order_by.startswith("-"))
+        keys: list[str] = []
+        page = KeyPage((), RequestResult(), has_more=True)
+        while page.has_more:
+            page = await self.frontend.lister.list(query, page.last_position, limit, STRONG_READ, DEADLINE_S)
+            keys += page.keys
+        return msgspec.structs.replace(page.result, value=msgspec.json.encode(keys))
 
     async def _handle_task_request(self, request: Request) -> RequestResult:
         if request.name != LIST:

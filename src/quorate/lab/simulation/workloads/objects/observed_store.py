@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Sequence
 from typing import Final
+
+import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.simulation.invariants.shards import ShardInvariants
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.lab.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
+from quorate.objects.protocol.indexes import Index, decode_entries, encoded_entries
 from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
@@ -108,8 +112,23 @@ class ObservedStore(ObjectsStore):
         self.applied_count = applied_count
         self.check_state()
 
+    def _check_indexes(self) -> None:
+        """Compare each index with a full scan of the stored fields."""
+        expected: dict[tuple[bytes, str], list[bytes]] = {}
+        for row_key in self.objects.keys(b"", None, len(self.objects)):
+            type_name, _, key = row_key.partition(b"\0")
+            _, state = self.objects.get(row_key) or (0, b"")
+            for index_id in decode_entries(encoded_entries(state)):
+                value = Index(index_id, "number").encode(msgspec.msgpack.decode(state)[2][index_id.split()[0]])
+                insort(expected.setdefault((type_name, index_id), []), value + b"\0" + key)
+        actual = {name: [*positions] for name, positions in self.indexes.positions.items()}
+        if actual != expected:
+            text = f"node {self._node}: the indexes of shard {self.shard} are {actual}, but a scan finds {expected}"
+            self._checker.report_violation("indexes", text)
+
     def check_state(self) -> None:
         """Compare the whole state with the other replicas'."""
+        self._check_indexes()
         rows = [[(key, table.get(key)) for key in table.keys(b"", None, len(table))] for table in self._tables()]
         queues = [CALL_QUEUE, *self.tasks.index.due_outbound_queues(1 << 47, len(self.tasks))]
         due = [self.tasks.due(1 << 47, len(self.tasks), queue) for queue in queues]

@@ -18,6 +18,7 @@ from quorate.lab.simulation.harness.release_operator import (
     RENAMED_ARGUMENT,
     RENAMED_FIELD,
     UNSET_FIELD,
+    has_toggled_index,
 )
 from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS, LOG_FIELD, CellBase, FollowUp
 from quorate.objects.model.loader import UserCode
@@ -50,7 +51,8 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
         **_make_reminder(["amount", *_names(release, "amount", RENAMED_ARGUMENT)][-1]),
         **({"upgrade": classmethod(upgrade)} if len(log_fields) > 1 else {}),
     }
-    cell = types.new_class("Cell", (CellBase,), {"version": len(log_fields)}, lambda body: body.update(namespace))
+    options = {"version": len(log_fields), "indexes": ["size", "parity"] if has_toggled_index(release) else ["size"]}
+    cell = types.new_class("Cell", (CellBase,), options, lambda body: body.update(namespace))
     return UserCode([cell, *DEFINITIONS, *other_classes])
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.simulation.harness.framed_wire import describe
-from quorate.lab.simulation.harness.release_operator import COVERAGE_KEYS, HANDED_OVER_KEY
+from quorate.lab.simulation.harness.release_operator import COVERAGE_KEYS, HANDED_OVER_KEY, INDEX_KEYS
 from quorate.lab.simulation.harness.workload import Scenario, SimulatedService, Workload
 from quorate.lab.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
@@ -77,6 +77,7 @@ OBJECTS: Final = SimulatedService(
         *("watched states", "watches interrupted"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
         *("dead letters retried", "tasks cancelled", "request ids replaced", *COVERAGE_KEYS.values(), HANDED_OVER_KEY),
+        *("queries", "queries refused during a backfill", *INDEX_KEYS),
     ),
     sharded_coverage=(
         *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
