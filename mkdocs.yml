@@ -104,6 +104,7 @@ nav:
       - Replicated classes:
           - guides/objects.md
           - guides/object-transactions.md
+          - guides/object-queries.md
           - guides/object-tasks.md
           - guides/object-activities.md
           - guides/pydantic.md

@@ -9,6 +9,7 @@ Each connection has one request in flight. The load generator competes with the 
 twice: with minimal clients, which show the capacity of the servers, and with the libraries that applications use
 (`quorate.AsyncObjects` and asyncpg).
 
+`--indexes` instead measures queries, and writes to a class with two indexes. It needs no PostgreSQL.
 `--workflows` instead compares completed workflows per second with DBOS on that PostgreSQL. See `bank.workflows`.
 
 Exit code: 0 if all ratios meet their targets, 1 if one does not, 2 if PostgreSQL or DBOS is not installed.
@@ -25,7 +26,7 @@ from pathlib import Path
 
 import uvloop
 
-from bank import classes, library_clients, raw_clients, workflow_classes, workflows
+from bank import classes, indexes, library_clients, orders, raw_clients, workflow_classes, workflows
 from bank.cases import ACCOUNTS, CASES, LatencyStats
 from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, MissingSoftwareError, QuorateNodes, exit_on_error
 from harness.postgres import PostgresPair
@@ -109,6 +110,15 @@ def compare_workflows(options: argparse.Namespace, directory: Path) -> None:
         options.json.write_text(json.dumps(rates, indent=2))
 
 
+def measure_indexes(options: argparse.Namespace, directory: Path) -> bool:
+    """Run the cases for indexes, and return whether both meet their targets."""
+    settings = f'[objects]\ncode = "{orders.__file__}"\n'
+    with QuorateNodes(directory, service="objects", get_mode=objects_mode, settings=lambda _: settings) as nodes:
+        port = next(int(endpoint.rpartition(":")[2]) for endpoint, mode in nodes.modes().items() if mode == "leader")
+        are_writes_fast = uvloop.run(indexes.measure_writes(port, options.connections, options.seconds))
+        return uvloop.run(indexes.measure_queries(port, options.indexes)) and are_writes_fast
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--connections", type=int, default=64)
@@ -117,12 +127,13 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the calls per second to this file")
+    parser.add_argument("--indexes", type=int, nargs="?", const=1_000_000, metavar="OBJECTS", help="measure indexes")
     parser.add_argument("--workflows", action="store_true", help="compare workflows with DBOS")
     options = parser.parse_args()
     with exit_on_error(), tempfile.TemporaryDirectory(prefix="quorate-objects-") as directory:
         if options.workflows:
             compare_workflows(options, Path(directory))
-        elif not compare(options, Path(directory)):
+        elif not (measure_indexes if options.indexes else compare)(options, Path(directory)):
             raise BenchmarkError("a ratio is below its target")
 
 

@@ -420,6 +420,30 @@ class Invoice(quorate.Object):
 """
 
 
+def test_objects_are_queried_in_both_pages(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+    (code := tmp_path / "invoices.py").write_text(
+        TASKS_CODE.replace("quorate.Object)", "quorate.Object, indexes=['is_valid'])")
+    )
+    cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start()
+    listen, expect = cluster.node(0).config.listen, playwright.expect
+    expect.set_options(timeout=30_000)
+    page, url = browser.new_context(locale="en-GB").new_page(), f"http://{listen['objects']}"
+    eventually(lambda: page.request.post(f"{url}/invoice/bad/send", data={"note": ""}).ok, "the invoice is sent")
+    assert page.request.post(f"{url}/invoice/good/fix", data={}).ok
+    page.goto(url)
+    expect(page.locator("td button")).to_have_text(["bad", "good"])
+    page.get_by_label("where is_valid").fill("true")
+    page.get_by_role("button", name="query").click()
+    expect(page.locator("td button")).to_have_text(["good"])
+
+    page.goto(f"http://{listen.admin}/#/data/objects")
+    page.get_by_role("tree", name="objects").wait_for()
+    page.get_by_role("searchbox").fill("invoice?is_valid=false")
+    expect(page.get_by_role("treeitem")).to_have_text([re.compile("invoice/bad")])
+    page.get_by_role("searchbox").fill("invoice?is_paid=true")
+    page.get_by_text("Invoice.is_paid has no index").wait_for()
+
+
 def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
     (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
     cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["etcd", "zookeeper", "objects"]).start()
@@ -718,6 +742,11 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
     page.get_by_role("button", name="Log in").click()
     page.get_by_role("link", name="Shards").click()
     page.get_by_text("This cluster is not sharded").wait_for()
+    query_url = f"http://{cluster.node(0).config.listen.admin}/-/data?service=objects&view=query&search=account"
+    assert (
+        "needs an operator"
+        in page.request.get(query_url, headers={"authorization": "Bearer " + "observers" * 4}).text()
+    )
 
     def reshard(*arguments: str) -> subprocess.CompletedProcess[str]:
         return cluster.command("shard", "reshard", "--shards", *arguments, *shard_command, within_s=180)

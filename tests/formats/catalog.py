@@ -30,6 +30,7 @@ from quorate.node.replication.snapshot_header import SnapshotHeader, decode_head
 from quorate.node.sharding.local_log import decode_records, encode_records, local_group_of
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.eventual import encode_entries
+from quorate.objects.protocol.indexes import Index, ValueKind, decode_entries, encoded_entries, with_entries
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import SLOT_COUNT
@@ -251,6 +252,17 @@ def read_object_state(data: bytes, version: int) -> object:
     return crate.label, repr(crate.values)
 
 
+def write_index_entries(version: int) -> bytes:
+    texts: dict[ValueKind, str] = {"string": "a\0é", "number": "-12.5", "boolean": "true", "date": "2026-01-02"}
+    texts |= {"date-time": "2026-01-02T03:04:05+06:00", "uuid": "12345678" * 4}
+    entries = {kind: Index(kind, kind).encode_text(text) for kind, text in texts.items()}
+    return with_entries(msgspec.msgpack.encode((1, 2, {})), msgspec.msgpack.encode(entries))
+
+
+def read_index_entries(data: bytes, version: int) -> object:
+    return decode_entries(encoded_entries(data))
+
+
 # --- services --------------------------------------------------------------------------------
 
 
@@ -340,6 +352,7 @@ FORMATS = {
         read_snapshot_header,
     ),
     "object_state": Format(write_object_state, read_object_state),
+    "index_entries": Format(write_index_entries, read_index_entries),
     "local_log": Format(write_local_log, read_local_log),
     **{
         f"{name}_{kind}": Format(partial(write, service), partial(read, service), service.since)

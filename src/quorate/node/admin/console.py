@@ -62,6 +62,7 @@ from quorate.services.common.browse import (
     DataUnavailable,
     KeyDetails,
     KeyEditor,
+    QueryBrowser,
     as_bytes,
     find_edit_obstacle,
 )
@@ -165,6 +166,8 @@ class Console:
             query = read_query(request, _VIEW_PARAMETERS)
             if (view := query.get("view")) == "agents":
                 read_query(request, ("service", "view", "search"))
+            elif view == "query":
+                read_query(request, ("service", "view", "search", "after"))
             elif view != "entries":
                 read_query(request, ("service", "view", "path") if view == "item" else ("service", "view"))
             return self._get_view(query, caller.permission >= Permission.WRITE)
@@ -255,6 +258,12 @@ class Console:
         match view:
             case "entries":
                 result = browser.entries(as_bytes(path), as_bytes(after), as_bytes(search))
+            case "query" if isinstance(browser, QueryBrowser):
+                if not include_values:
+                    return json_response(
+                        {"problem": "a query reveals values, so it needs an operator"}, HTTPStatus.FORBIDDEN
+                    )
+                result = browser.query(search, as_bytes(after))
             case "item":
                 result = _read_item(browser, as_bytes(path), include_values)
             case "locks":

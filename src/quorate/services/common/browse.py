@@ -251,6 +251,15 @@ class DataBrowser(Protocol):
 
 
 @runtime_checkable
+class QueryBrowser(Protocol):
+    """The additional interface of a `DataBrowser` whose data has indexes."""
+
+    async def query(self, text: str, start: bytes) -> ListingPage:
+        """Return one page of the matches of a query such as `order?status=paid`. Raises `BadRequestError`."""
+        ...
+
+
+@runtime_checkable
 class CatalogBrowser(Protocol):
     """The additional interface of a `DataBrowser` whose service has a catalog for service discovery."""
 

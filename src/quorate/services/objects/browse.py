@@ -1,4 +1,4 @@
-"""Lets the web console's data browser list, search, show and delete the objects of all shards."""
+"""Lets the web console's data browser list, search, query, show and delete the objects of all shards."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final, Protocol
 
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import STEP_ITEMS
+from quorate.net.http1.messages import BadRequestError
 from quorate.objects.protocol.messages import Catalogue, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel
@@ -25,10 +26,12 @@ from quorate.services.common.browse import (
 )
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult
 from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult, await_result
-from quorate.services.objects.http.common import READ_FIELDS
+from quorate.services.objects.http.common import READ_FIELDS, RequestError
 from quorate.services.objects.http.eventual import EventualExecutor
+from quorate.services.objects.http.list_query import ListQuery
 from quorate.services.objects.routing.listing import ALL_SLOTS, KeyLister, ScanFailed
 from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
+from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import object_key
 
 LOCAL_READ: Final = ObjectReadOptions(ConsistencyLevel.EVENTUAL)
@@ -49,6 +52,9 @@ class ObjectAccess(Protocol):
 
     @property
     def eventual(self) -> EventualExecutor: ...
+
+    @property
+    def schemas(self) -> SchemaRegistrar: ...
 
     async def list(self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions) -> KeyPage: ...
 
@@ -79,6 +85,25 @@ class ObjectsBrowser:
         page = await self._list(type_name, start.decode("utf-8", "replace"), PAGE_SIZE)
         entries = [ListingEntry(as_text(key.encode()), as_text(f"{type_name}/{key}".encode())) for key in page.keys]
         return ListingPage(entries, entries[-1].name if page.has_more and entries else "")
+
+    async def query(self, text: str, start: bytes) -> ListingPage:
+        type_name, _, query_string = text.partition("?")
+        if (catalogue := self._frontend.catalogue) is None:
+            raise DataUnavailable("this node has not loaded its classes")
+        if type_name not in catalogue.type_names or type_name in catalogue.eventual:
+            raise BadRequestError(f"there is no strongly consistent class {type_name[:100]}")
+        try:
+            query = ListQuery(type_name, query_string, catalogue, self._frontend.schemas.has_newer_index)
+        except RequestError as error:
+            raise (BadRequestError if error.problem.code == "invalid" else DataUnavailable)(str(error)) from error
+        after = start or query.after_position
+        page = await self._lister.list(query.selection, after, query.limit, LOCAL_READ, SCAN_TIMEOUT_S)
+        if page.result.problem is not None:
+            raise DataUnavailable(page.result.problem.message)
+        paths = [as_text(f"{type_name}/{key}".encode()) for key in page.keys]
+        return ListingPage(
+            [ListingEntry(path, path) for path in paths], as_text(page.last_position) if page.has_more else ""
+        )
 
     def _eventual_classes(self) -> tuple[str, ...]:
         return () if self._frontend.catalogue is None else self._frontend.catalogue.eventual

@@ -14,8 +14,6 @@ from urllib.parse import parse_qsl, quote, urlencode
 import msgspec
 
 from quorate.common.serialization.layout import ROOT
-from quorate.net.http1.messages import Request
-from quorate.net.http1.strict_input import read_query
 from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.indexes import (
     AFTER_VALUES,
@@ -43,41 +41,39 @@ class ListQuery:
     """The selection, starting point and page size of a list request."""
 
     def __init__(
-        self, type_name: str, request: Request, catalogue: Catalogue, has_newer_index: Callable[[str, str], bool]
+        self, type_name: str, query_string: str, catalogue: Catalogue, has_newer_index: Callable[[str, str], bool]
     ) -> None:
-        """Parse the query string. Raises `RequestError` or `BadRequestError` if it is invalid."""
+        """Parse the query string. Raises `RequestError` if it is invalid."""
         self.type_name: Final = type_name
         self._catalogue: Final = catalogue
         self._has_newer_index: Final = has_newer_index
         self._indexes: Final[dict[str, Index]] = {}
         """The indexes that the request uses, by field."""
-        names = dict(parse_qsl(request.query, keep_blank_values=True))
-        if type_name in catalogue.eventual and (others := names.keys() - {"after", "limit"}):
+        pairs = parse_qsl(query_string, keep_blank_values=True)
+        self.parameters: Final = dict(pairs)
+        if type_name in catalogue.eventual and (others := self.parameters.keys() - {"after", "limit"}):
             raise RequestError(
                 "invalid",
                 f"unknown query parameter `{min(others)[:100]}`: {type_name} is eventually consistent, so it has no "
                 "indexes and takes only the query parameters after, limit; to query it, make it a quorate.Object",
             )
-        filters = [name for name in names if name not in PAGING_PARAMETERS]
         conditions: dict[str, Condition] = {}
-        for name in filters:
-            new = self._parse_condition(name, names[name])
+        for new in [self._parse_condition(name, text) for name, text in pairs if name not in PAGING_PARAMETERS]:
             old = conditions.get(new.index_id, new)
             conditions[new.index_id] = Condition(new.index_id, max(old.start, new.start), min(old.end, new.end))
-        self._parameters: Final = read_query(request, (*PAGING_PARAMETERS, *filters))
-        limit = self._parameters.pop("limit", "100")
+        limit = self.parameters.get("limit", "100")
         if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
             raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
         self.limit: Final = int(limit)
-        order_by, order = self._parameters.get("order_by", ""), None
+        order_by, order = self.parameters.get("order_by", ""), None
         if not order_by:
             order = next((condition for condition in conditions.values() if not condition.is_equality), None)
         elif order_by not in ("key", "-key"):
             index_id = self._use_index(order_by.removeprefix("-"), "field in order_by").id
             order = conditions.setdefault(index_id, Condition(index_id))
-        prefix = self._parameters.get("prefix", "").encode()
+        prefix = self.parameters.get("prefix", "").encode()
         self.selection: Final = Query(type_name, (*conditions.values(),), order, order_by.startswith("-"), prefix)
-        self.after: Final = self._parameters.pop("after", "")
+        self.after: Final = self.parameters.get("after", "")
         self.after_position: Final = self._parse_cursor() if self.after else b""
 
     def _use_index(self, field: str, role: str) -> Index:
@@ -154,8 +150,8 @@ class ListQuery:
             after = key_at(position) if self.selection.order is None else urlsafe_b64encode(position)
         else:
             after = page.keys[count - 1]
-        parameters = {**self._parameters, "after": after, "limit": self.limit}
-        return f"/{self.type_name}?{urlencode(parameters, quote_via=quote)}"
+        parameters = {name: text for name, text in self.parameters.items() if name not in ("after", "limit")}
+        return f"/{self.type_name}?" + urlencode({**parameters, "after": after, "limit": self.limit}, quote_via=quote)
 
 
 def _value_range(index: Index, operator: str, text: str) -> tuple[bytes, bytes]:

@@ -477,7 +477,8 @@ class HttpListener:
             _check_allowed(catalogue, parts[0], "list")
             if is_watch(request):
                 raise RequestError("invalid", f"a list cannot be watched: watch one object, at /{parts[0]}/KEY")
-            query = ListQuery(parts[0], request, catalogue, self._executor.schemas.has_newer_index)
+            query = ListQuery(parts[0], request.query, catalogue, self._executor.schemas.has_newer_index)
+            read_query(request, [*{"after": "", "limit": "", **query.parameters}])  # Refuses repeats and a body.
             if query.type_name in catalogue.eventual:
                 return self._eventual.list(query, options)
             return self._list(query, _parse_read_options(query.type_name, options), options)

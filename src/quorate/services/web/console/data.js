@@ -13,7 +13,7 @@ const EDITABLE_SERVICES = ["etcd", "zookeeper", "consul"];
 const BUILT_IN_ZNODES = 4; // the root, /zookeeper and its two children
 const directories = new Map(); // group and path -> { entries, next, isOpen }
 let search = "";
-let searchResults = null; // { entries, next }, or null when not searching
+let searchResults = null; // { entries, next, problem }, or null when not searching
 let item = null; // the selected item: { path, ... }, with `isMissing` if it does not exist
 let selectedFormat = "";
 let historyIndex = 0; // index into item.history; 0 is the current value
@@ -44,8 +44,13 @@ function toggle(path) {
 async function runSearch(after = "") {
   if (!search) searchResults = null;
   else {
-    const page = await request(query({ view: "entries", path: "", search: encode(search), after }));
-    searchResults = { entries: after ? [...searchResults.entries, ...page.entries] : page.entries, next: page.next };
+    const text = search;
+    const isQuery = service === "objects" && /^[^/?]+\?.*=/.test(text);
+    const parameters = isQuery ? { view: "query", search, after } : { view: "entries", path: "", search: encode(search), after };
+    const right = isQuery && canModify() ? "change" : "look";
+    const page = await request(query(parameters), { right }).catch((error) => ({ entries: [], next: after, problem: error.message }));
+    if (text !== search) return;
+    searchResults = { entries: after ? [...searchResults.entries, ...page.entries] : page.entries, next: page.next, problem: page.problem };
   }
   scheduleRender();
 }
@@ -272,12 +277,13 @@ export function showData() {
       "div",
       { className: "card tree" },
       make("div", { className: "tabs" }, services().map((name) => make("a", { href: `#/data/${name}`, "aria-current": name === service ? "true" : null }, name)), canModify() && EDITABLE_SERVICES.includes(service) && make("button", { type: "button", className: "create", onclick: create }, t("create"))),
-      make("input", { type: "search", placeholder: t("data.search"), "aria-label": t("data.search"), oninput: onSearchInput }),
+      make("input", { type: "search", placeholder: t(service === "objects" ? "data.query" : "data.search"), "aria-label": t("data.search"), oninput: onSearchInput }),
       make(
         "div",
         { className: "rows", onkeydown: onTreeKeyDown },
         searchResults ? branch(searchResults, "", 1, () => runSearch(searchResults.next)) : root && branch(root, "", 1),
-        (searchResults ?? root)?.entries.length === 0 && make("p", { className: "quiet hint" }, t(searchResults ? "data.none" : "data.empty")),
+        searchResults?.problem && make("p", { className: "bad hint", role: "alert" }, searchResults.problem),
+        !searchResults?.problem && !searchResults?.next && (searchResults ?? root)?.entries.length === 0 && make("p", { className: "quiet hint" }, t(searchResults ? "data.none" : "data.empty")),
       ),
     ),
     make("div", { className: "card detail", "aria-live": "polite" }, detail()),

@@ -1,0 +1,27 @@
+"""The classes that Quorate serves in the benchmarks of indexes."""
+
+import asyncio
+
+import quorate
+
+
+class Order(quorate.Object):
+    """An order without indexes."""
+
+    customer: str = ""
+    status: str = "new"
+
+    def reassign(self, customer: str) -> None:
+        self.customer, self.status = customer, "paid" if self.status == "new" else "new"
+
+
+class IndexedOrder(Order, indexes=["customer", "status"]):
+    """The same order with two indexes."""
+
+
+@quorate.transaction
+async def create_orders(t: quorate.Transaction, start: int, end: int, per_customer: int) -> None:
+    # Each creation asks the node whether its key exists, so they run concurrently.
+    await asyncio.gather(
+        *[t.create(IndexedOrder, f"{n:07}", customer=f"c{n // per_customer}") for n in range(start, end)]
+    )
