@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
 import msgspec
@@ -20,10 +20,11 @@ ZONES = st.integers(-12, 12).map(lambda hours: timezone(timedelta(hours=hours)))
     ("kind", "values"),
     [
         ("string", st.text() | st.text("\0\1\2a", max_size=3)),
-        ("number", st.integers() | st.integers(-120, 120) | st.decimals(allow_nan=False)),
+        ("number", st.booleans() | st.integers() | st.integers(-120, 120) | st.decimals(allow_nan=False)),
         ("number", st.floats(allow_nan=False, allow_infinity=False)),
         ("boolean", st.booleans()),
         ("date", st.dates()),
+        ("date", st.dates().map(lambda day: datetime(day.year, day.month, day.day, tzinfo=UTC))),
         ("date-time", st.datetimes()),
         ("date-time", st.datetimes(timezones=ZONES)),
         ("uuid", st.uuids()),
@@ -36,7 +37,7 @@ def test_encoded_values_sort_like_the_values(kind: ValueKind, values: Any, data:
         encoded = index.encode(first)
         assert encoded > NULL
         assert b"\0" not in encoded
-        assert encoded == index.encode_text(str(msgspec.to_builtins(first)))
+        assert encoded == index.encode_json(msgspec.json.encode(first))
         assert [encoded < index.encode(second) for second in drawn] == [first < second for second in drawn]
 
 

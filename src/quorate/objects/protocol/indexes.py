@@ -71,6 +71,13 @@ class Index(msgspec.Struct, frozen=True, gc=False):
         data = _ENCODERS[self.kind](value)[: MAX_VALUE_BYTES + 1]
         return NOT_NULL + data.replace(b"\1", b"\1\2").replace(b"\0", b"\1\1")
 
+    def encode_json(self, data: bytes) -> bytes:
+        """Encode a field's JSON. A number field may hold a bool, and a date field a datetime. Raises `ValueError`."""
+        if data == b"null" or (self.kind == "number" and data in (b"true", b"false")):
+            return self.encode(msgspec.json.decode(data))
+        text = msgspec.json.decode(data) if data.startswith(b'"') else data.decode()
+        return self.encode_text(text.partition("T")[0] if self.kind == "date" else text)
+
     def encode_text(self, text: str) -> bytes:
         """Encode a value that is written as in JSON, but without quotes. Raises `ValueError`."""
         try:

@@ -132,12 +132,9 @@ class ListQuery:
 
     def _locate(self, key: str, state: bytes) -> bytes | None:
         """Return the position of an object with this JSON, or None if it does not match."""
-        fields, entries = _decode_fields(state), {}
+        fields = _decode_fields(state)
         try:
-            for field, index in self._indexes.items():
-                raw = bytes(fields[field])
-                text = msgspec.json.decode(raw) if raw.startswith(b'"') else raw.decode()
-                entries[index.id] = NULL if raw == b"null" else index.encode_text(text)
+            entries = {index.id: index.encode_json(bytes(fields[field])) for field, index in self._indexes.items()}
         except (KeyError, ValueError):
             message = f"the indexes of {self.type_name} are not ready until every node runs the same code"
             raise RequestError("unavailable", message, INDEX_NOT_READY) from None
