@@ -30,6 +30,7 @@ PURE_LIBRARIES = {
     *("__future__", "abc", "array", "base64", "bisect", "collections", "copy", "dataclasses", "enum", "functools"),
     *(
         "datetime",
+        "decimal",
         "hashlib",
         "heapq",
         "hmac",

@@ -45,11 +45,6 @@ MUTANTS: Final = (
         Change(_STORE, "_OBJECTS_TABLE_INDEX: indexes.load,", ""),
     ),
     _mutant(
-        "purge_keeps_index_entries",
-        "An index equals a full scan: the source of a slot move deletes the objects, but not their entries",
-        Change(_STORE, "< end:\n                self._reindex(key, None)", "< end:"),
-    ),
-    _mutant(
         "query_before_backfill",
         "A query finds every match: a new index answers queries before all objects have entries",
         Change("quorate.services.objects.routing.listing", "if count := store", "if count := 0 and store"),

@@ -32,6 +32,11 @@ def _mutant(name: str, description: str, *changes: Change) -> Mutant:
 
 MUTANTS: Final = (
     _mutant(
+        "purge_keeps_index_entries",
+        "An index equals a full scan: the source of a slot move deletes the objects, but not their entries",
+        Change(_STORE, "< end:\n                self._reindex(key, None)", "< end:"),
+    ),
+    _mutant(
         "returning_shard_replica_votes_as_before",
         "Election Safety: a replica that returns to a node without its log votes under the name of its first stay",
         Change(_DIRECTORY, 'f"{incarnation}/{replica_id}" if replica_id else incarnation', "incarnation"),

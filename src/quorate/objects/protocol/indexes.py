@@ -13,7 +13,6 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from types import MappingProxyType
 from typing import Any, Final, Literal, TypeAlias
-from uuid import UUID
 
 import msgspec
 
@@ -176,6 +175,13 @@ def _encode_datetime(value: datetime) -> bytes:
     return ((instant - _EPOCH) // timedelta(microseconds=1) + (1 << 62)).to_bytes(8)
 
 
+def _encode_uuid(value: object) -> bytes:
+    """Encode a UUID or its text. The store imports this module, so it must not import `uuid`, which has randomness."""
+    if len(data := bytes.fromhex(str(value).replace("-", ""))) != 16:
+        raise ValueError("a UUID has 16 bytes")
+    return data
+
+
 _ENCODERS: Final[Mapping[ValueKind, Callable[[Any], bytes]]] = MappingProxyType(
     {
         "string": str.encode,
@@ -183,7 +189,7 @@ _ENCODERS: Final[Mapping[ValueKind, Callable[[Any], bytes]]] = MappingProxyType(
         "boolean": lambda value: b"1" if value else b"0",
         "date": lambda value: value.toordinal().to_bytes(3),
         "date-time": _encode_datetime,
-        "uuid": lambda value: value.bytes,
+        "uuid": _encode_uuid,
     }
 )
 _PARSERS: Final[Mapping[ValueKind, Callable[[str], Any]]] = MappingProxyType(
@@ -193,6 +199,6 @@ _PARSERS: Final[Mapping[ValueKind, Callable[[str], Any]]] = MappingProxyType(
         "boolean": lambda text: ("false", "true").index(text.lower()),
         "date": date.fromisoformat,
         "date-time": datetime.fromisoformat,
-        "uuid": UUID,
+        "uuid": str,
     }
 )
