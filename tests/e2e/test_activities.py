@@ -21,7 +21,7 @@ from tests.support.e2e.up_command import NODES, UpCommand
 pytestmark = pytest.mark.processes
 
 CODE = """
-import os, re, time
+import asyncio, os, re, time
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +48,41 @@ async def crash(unused: str) -> None:
     raise quorate.ObjectError("declined")
 
 
+@quorate.activity(attempts=1, timeout=1)
+async def hang_in_thread(unused: str) -> None:
+    await asyncio.to_thread(time.sleep, 600)
+
+
+@quorate.activity(attempts=1)
+def use_clients(key: str) -> str:
+    with quorate.Client() as client, client.lock(key), quorate.Objects() as objects:
+        return objects.get(Job, key).key
+
+
+@quorate.activity(attempts=1)
+def get_process_id(text: str) -> int:
+    print(text)
+    return os.getpid()
+
+
+@quorate.activity(attempts=1)
+def lose_connection(file: str) -> None:
+    from django.conf import settings
+    from django.db import connection
+
+    if not settings.configured:
+        settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": file}})
+    connection.cursor().execute("select 1")
+    connection.connection.close()
+
+
+@quorate.activity(attempts=2)
+async def lose_shared_connection(file: str) -> None:
+    from asgiref.sync import sync_to_async
+
+    await sync_to_async(lose_connection)(file)
+
+
 class Job(quorate.Object):
     outcome: str = ""
 
@@ -67,6 +102,7 @@ class Jobs:
     """Starts jobs on a cluster, and waits for their outcomes."""
 
     def __init__(self, command: UpCommand) -> None:
+        self.directory = command.data.parent
         self.ports = [command.ports["objects"] + node for node in range(NODES)]
 
     def start(self, key: str, name: str, argument: object = "") -> str:
@@ -97,7 +133,10 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Jobs]:
         file.parent, ("serve", str(file)), {"port": "objects", "peer-port": "peer", "admin-port": "admin"}
     )
     try:
-        command.start()
+        with pytest.MonkeyPatch.context() as patch:
+            for name in ("QUORATE_URL", "QUORATE_OBJECTS_URL", "PYTHONUNBUFFERED"):
+                patch.delenv(name, raising=False)
+            command.start()
         command.wait_until_ready()
         yield Jobs(command)
     finally:
@@ -112,6 +151,27 @@ def test_stuck_process_is_killed_after_its_other_attempts(jobs: Jobs, tmp_path: 
     (tmp_path / "long").unlink()
     assert jobs.outcome("long") == "0"
     eventually(lambda: not Path(f"/proc/{process_id}").exists(), "the stuck process is still running")
+
+
+def test_thread_that_an_async_activity_leaves_behind_is_killed(jobs: Jobs) -> None:
+    process_id = int(jobs.outcome(jobs.start("before", "get_process_id")))
+    assert jobs.outcome(jobs.start("thread", "hang_in_thread")) == "Timeout True"
+    assert int(jobs.outcome(jobs.start("after", "get_process_id"))) != process_id
+
+
+def test_printed_lines_reach_the_log(jobs: Jobs) -> None:
+    jobs.outcome(jobs.start("print", "get_process_id", "a printed line"))
+    assert any("a printed line" in log.read_text() for log in jobs.directory.glob("*/node-*/node.log"))
+
+
+def test_clients_in_an_activity_reach_its_own_cluster(jobs: Jobs) -> None:
+    assert jobs.outcome(jobs.start("clients", "use_clients", "clients")) == "'clients'"
+
+
+@pytest.mark.parametrize("name", ["lose_connection", "lose_shared_connection"])
+def test_django_reconnects_to_its_database(jobs: Jobs, name: str) -> None:
+    for key in (f"{name}-1", f"{name}-2"):
+        assert jobs.outcome(jobs.start(key, name, jobs.directory / "database")) == "None"
 
 
 def test_callbacks_receive_response_bodies(jobs: Jobs) -> None:

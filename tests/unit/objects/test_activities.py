@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
+from types import ModuleType
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 from zoneinfo import ZoneInfo
@@ -15,6 +16,7 @@ import pytest
 
 import quorate
 from quorate import Objects, Server
+from quorate.objects.model.loader import UserCode
 from quorate.testing import ScheduledTask, scheduled_tasks
 
 
@@ -41,6 +43,7 @@ class Order(quorate.Object):
     log: list[str] = []  # noqa: RUF012
     runs: list[datetime] = []  # noqa: RUF012
     is_broken: bool = False
+    failure: quorate.TaskFailure | None = None
 
     def place(self, delay: float = 0) -> None:
         self.later(delay).run(charge, self.key, 5).then(Order._paid, on_error=Order._failed)
@@ -85,6 +88,7 @@ class Order(quorate.Object):
         self.log.append(repr(result))
 
     def _failed(self, failure: quorate.TaskFailure) -> None:
+        self.failure = failure
         self.log += [f"{failure.error} {failure.attempts} {failure.outcome_unknown}", f"{failure} {failure.details}"]
 
 
@@ -160,6 +164,35 @@ def test_hung_activities_time_out(server: Server, shop: Objects) -> None:
     released.set()
 
 
+def test_async_activities_do_not_wait_for_a_free_thread(server: Server, shop: Objects) -> None:
+    barrier = threading.Barrier(33, timeout=20)  # asyncio's own pool has at most 32 threads.
+
+    async def meet(order: str, cents: int) -> Receipt:
+        await asyncio.gather(*[asyncio.to_thread(barrier.wait) for _ in range(barrier.parties)])
+        return Receipt("r")
+
+    server.replace_activity(charge, meet)
+    shop.call(Order.place, "1")
+    assert log_after_tasks(server, shop) == ["r"]
+
+
+def test_activities_are_found_through_packages_and_classes() -> None:
+    package: Any = ModuleType("package")
+    package.payments = ModuleType("package.payments")
+    package.payments.pay, package.payments.payments = charge, package
+
+    class Steps:
+        wait = staticmethod(hang)
+
+    class Cart(quorate.Object):
+        def check_out(self) -> None:
+            self.later().run(package.payments.pay, self.key, 5)
+            self.later().run(Steps.wait)
+
+    # Like the client of an RPC library, a mock has every attribute.
+    assert UserCode([Cart, Mock()]).activities.keys() == {"charge", "hang"}
+
+
 def test_every_kind_of_task_has_callbacks(server: Server, shop: Objects) -> None:
     server.outbound.respond((200, 2), (402, {"reason": "negative"}))
     for kind, error in ("call", "Declined"), ("transaction", "Declined"), ("post", "HTTPError"):
@@ -168,6 +201,8 @@ def test_every_kind_of_task_has_callbacks(server: Server, shop: Objects) -> None
         shop.call(Order.start, kind, kind, -1)
         _, summary, details = log_after_tasks(server, shop, kind)
         assert summary == f"{error} 1 False" and "negative" in details
+    failure = shop.get(Order, "post").failure
+    assert failure is not None and failure.details == {"status": 402, "body": {"reason": "negative"}}
     server.outbound.respond(0, 402)
     shop.call(Order.start, "1", "post")
     assert log_after_tasks(server, shop)[0] == "HTTPError 2 True"

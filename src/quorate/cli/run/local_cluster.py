@@ -116,9 +116,14 @@ def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: Forma
     file = write_node_config(cluster_dir, config, formation.metadata.enabled)
     # -P prevents modules in the current directory from shadowing Quorate's imports.
     arguments = (sys.executable, "-P", "-m", "quorate", "node", "--config", str(file.absolute()))
-    return NodeLaunchSpec(
-        config.node, arguments, file.with_name("node.log"), partial(formation.restore_config, config.node)
-    )
+    # A client in an activity would otherwise use the default ports, which may belong to another cluster.
+    variables = {
+        variable: str(config.listen[service])
+        for service, variable in (("etcd", "QUORATE_URL"), ("objects", "QUORATE_OBJECTS_URL"))
+        if service in config.services
+    }
+    prepare = partial(formation.restore_config, config.node)
+    return NodeLaunchSpec(config.node, arguments, file.with_name("node.log"), prepare, variables)
 
 
 def print_line(line: str) -> None:

@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from quorate.cli.common.errors import EXIT_CORRUPT_DATA, EXIT_INVALID_CONFIG
@@ -44,6 +44,8 @@ class NodeLaunchSpec:
     log: Path
     prepare: Callable[[], None] = lambda: None
     """Called before each start. May raise `OSError`, in which case the start is retried."""
+    default_variables: Mapping[str, str] = field(default_factory=dict)
+    """Environment variables that the node gets unless the user has set them."""
 
 
 class NodeProcess:
@@ -107,6 +109,7 @@ class NodeProcess:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                env={**self.command.default_variables, **os.environ},
                 pass_fds=(self._pipe_fd,),
                 start_new_session=True,
             )

@@ -128,7 +128,7 @@ def take_pending_tasks(instance: ObjectBase) -> list[PendingTask]:
 
 
 def is_transaction(function: object) -> bool:
-    return hasattr(function, TRANSACTION_ATTR)
+    return getattr(function, TRANSACTION_ATTR, None) is True  # A mock or an RPC client has every attribute.
 
 
 def is_activity(function: object) -> bool:

@@ -108,17 +108,29 @@ def _used_activities(values: list[object]) -> Iterator[FunctionType]:
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # The variable is not assigned yet.
                 used.append(cell.cell_contents)
-        used += [vars(module).get(name) for module in used if type(module) is ModuleType for name in names]
-        # `isinstance` would evaluate a lazy proxy, such as Django's settings.
-        functions = [each for each in used if type(each) is FunctionType]
         package = str(function.__module__).partition(".")[0]
         values += [
             each
-            for each in functions
+            for each in _reachable_functions(used, names)
             if is_activity(each)
             or is_user_file(each.__code__.co_filename)
             or str(each.__module__).partition(".")[0] == package != "quorate"
         ]
+
+
+def _reachable_functions(values: list[Any], names: list[str]) -> Iterator[FunctionType]:
+    """Yield the functions among `values`, and those that the names lead to, as in `shop.payments.charge`."""
+    seen: set[int] = set()
+    while values:
+        value = values.pop()
+        kind = type(value)  # `isinstance` would evaluate a lazy proxy, such as Django's settings.
+        if kind is FunctionType:
+            yield value
+        elif kind is staticmethod:
+            values.append(value.__func__)
+        elif (kind is ModuleType or issubclass(kind, type)) and id(value) not in seen:
+            seen.add(id(value))
+            values += map(vars(value).get, names)
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

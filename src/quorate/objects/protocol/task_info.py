@@ -62,8 +62,13 @@ class TaskFailure(msgspec.Struct, frozen=True):
     """The number of attempts that were made."""
     name: str | None = None
     """The name that was passed to `later`."""
-    details: dict[str, Any] = {}
-    """The `arguments` and `attributes` of an `ObjectError`, or the `status` and `body` of an HTTP response."""
+    details_json: str = "{}"
+    """`details` as JSON text, which lets an object keep the failure in a field."""
+
+    @property
+    def details(self) -> dict[str, Any]:
+        """The `arguments` and `attributes` of an `ObjectError`, or the `status` and `body` of an HTTP response."""
+        return msgspec.json.decode(self.details_json, type=dict[str, Any])
 
     def __str__(self) -> str:
         return f"{self.error}: {self.message}"

@@ -35,7 +35,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.objects.protocol.task_info import redact_url
 from quorate.objects.worker.outbound import OutboundError, OutboundResponse, check_host
-from quorate.objects.worker.threads import ActivityThreads
+from quorate.objects.worker.threads import BUSY_THREADS, ActivityThreads
 
 _log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class ActivityAttempt:
         try:
             async with asyncio.timeout_at(deadline_s) as timeout:
                 # A function that looks blocking may still return an awaitable, for example because of a decorator.
-                started = self._start() if threads is None or self._is_async else await threads.call(self._start)
+                started = self._start() if threads is None or self._is_async else await threads.call(self._block)
                 if isinstance(started, ActivityResult):
                     return started
                 timeout.reschedule(deadline_s + CANCELLATION_TIMEOUT_S)
@@ -85,6 +85,13 @@ class ActivityAttempt:
             problem = problem_from_exception(MemoryError(), request.activity)
             return ActivityResult(request.work_id, problem=problem, outcome_unknown=True, is_stuck=True)
 
+    def _block(self) -> ActivityResult | Awaitable[Any]:
+        """Call the function in a thread of the pool."""
+        _close_old_django_connections()
+        started = self._start()
+        _close_old_django_connections()
+        return started
+
     def _start(self) -> ActivityResult | Awaitable[Any]:
         try:
             value = self._call()
@@ -93,16 +100,19 @@ class ActivityAttempt:
         return value if inspect.isawaitable(value) else self._succeed(value)
 
     async def _finish(self, awaitable: Awaitable[Any], timeout_s: float) -> ActivityResult:
+        BUSY_THREADS.set(busy_threads := set[int]())
         try:
             async with asyncio.timeout(timeout_s) as timeout:
-                value = await awaitable
+                value = await _reconnect_django_on_error(awaitable)
         except GeneratorExit:
             raise  # the coroutine is being garbage collected
         except BaseException as error:
             task = asyncio.current_task()
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                 return timeout_result(self._request, is_stuck=False)  # The worker has already given up.
-            return timeout_result(self._request, is_stuck=False) if timeout.expired() else self._fail(error)
+            return (
+                timeout_result(self._request, is_stuck=bool(busy_threads)) if timeout.expired() else self._fail(error)
+            )
         return self._succeed(value)
 
     def _fail(self, error: BaseException) -> ActivityResult:
@@ -130,6 +140,23 @@ class ActivityAttempt:
         if len(encoded) > MAX_RESULT_BYTES:
             return _oversized_result(request.work_id, f"the result of {request.activity} has {len(encoded)} bytes, and")
         return ActivityResult(request.work_id, encoded, is_secret=is_secret)
+
+
+def _close_old_django_connections() -> None:
+    """Do what Django does around a request. Otherwise, this thread would keep a broken connection forever."""
+    if (database := sys.modules.get("django.db")) is not None:
+        with suppress(Exception):  # Django may not be configured, and the attempt's result must not be lost.
+            database.close_old_connections()
+
+
+async def _reconnect_django_on_error(awaitable: Awaitable[Any]) -> Any:
+    """Await an activity. Django's async queries share one connection, so it is only closed after a database error."""
+    try:
+        return await awaitable
+    except Exception as error:
+        if isinstance(error, getattr(sys.modules.get("django.db"), "Error", ())):
+            await sys.modules["asgiref.sync"].sync_to_async(_close_old_django_connections)()
+        raise
 
 
 async def send_outbound(

@@ -43,6 +43,7 @@ def main() -> None:
     # Redirect stdout to stderr, so that prints in user code do not mix with our output.
     stdout_fd = os.dup(1)
     os.dup2(2, 1)
+    sys.stdout = sys.stderr  # It is flushed after each line. A worker ends by SIGKILL, which would lose a buffer.
     if args:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
         socket_fd, marker_fd, time_limit_s, memory_bytes = int(args[0]), int(args[1]), float(args[2]), int(args[3])

@@ -8,22 +8,26 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
 from quorate.common.runtime.loop_thread import LoopThread
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 ACTIVITY_STACK_BYTES: Final = 2 << 20
 """Stacks count against the worker's memory limit, which 128 threads would reach with the usual size of 8 MiB."""
 MAX_IDLE_THREADS: Final = 32
 CLOSE_TIMEOUT_S: Final = 1.0
 _STACK_SIZE_LOCK: Final = threading.Lock()
+
+BUSY_THREADS: Final[ContextVar[set[int]]] = ContextVar("quorate_busy_threads")
+"""The ids of the threads that are running a function for the current attempt of an async activity."""
 
 _Inbox: TypeAlias = "SimpleQueue[Callable[[], None] | None]"
 
@@ -40,18 +44,20 @@ class ActivityThreads:
         self._idle: list[_Inbox] = []
         self._loop_thread: LoopThread | None = None
 
-    async def call(self, function: Callable[[], T]) -> T:
+    def call(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Call a function in a thread, with the caller's context. Raises `RuntimeError` if no thread can start."""
         inbox = self._idle.pop() if self._idle else self._add_thread()
         result: Future[T] = Future()
         inbox.put(partial(_resolve, result, partial(copy_context().run, function)))
-        try:
-            return await asyncio.wrap_future(result)
-        finally:
-            if result.done() and len(self._idle) < self._max_idle:
-                self._idle.append(inbox)
-            else:
-                inbox.put(None)
+        future = asyncio.wrap_future(result)
+        future.add_done_callback(partial(self._release_thread, inbox))
+        return future
+
+    def _release_thread(self, inbox: _Inbox, future: asyncio.Future[Any]) -> None:
+        if not future.cancelled() and len(self._idle) < self._max_idle:
+            self._idle.append(inbox)
+        else:
+            inbox.put(None)
 
     def _add_thread(self) -> _Inbox:
         inbox: _Inbox = SimpleQueue()
@@ -61,7 +67,7 @@ class ActivityThreads:
     async def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the shared loop, with the caller's context."""
         if self._loop_thread is None:
-            self._loop_thread = LoopThread("async-activities")
+            self._loop_thread = LoopThread("async-activities", _ActivityLoop)
         return await asyncio.wrap_future(self._loop_thread.submit(coroutine))
 
     def close(self) -> None:
@@ -74,6 +80,37 @@ class ActivityThreads:
                 loop_thread.close(timeout_s=CLOSE_TIMEOUT_S)
 
 
+class _ActivityLoop(asyncio.SelectorEventLoop):
+    """The event loop of async activities. It records their `BUSY_THREADS`, and does not limit the number of threads.
+
+    With asyncio's small pool, a few hung calls of `to_thread` would block all others, and every DNS lookup.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._threads: Final = ActivityThreads()
+
+    def run_in_executor(self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
+        busy_threads = BUSY_THREADS.get(set())
+
+        def call() -> T:
+            busy_threads.add(threading.get_ident())
+            try:
+                return func(*args)
+            finally:
+                busy_threads.discard(threading.get_ident())
+
+        if executor is None:
+            return self._threads.call(call)
+        if isinstance(executor, ThreadPoolExecutor):
+            return super().run_in_executor(executor, call)
+        return super().run_in_executor(executor, func, *args)  # A process pool cannot pickle the wrapper.
+
+    def close(self) -> None:
+        self._threads.close()
+        super().close()
+
+
 def _serve(inbox: _Inbox) -> None:
     while (job := inbox.get()) is not None:
         job()
@@ -84,7 +121,7 @@ def _resolve(result: Future[T], function: Callable[[], T]) -> None:
     if result.set_running_or_notify_cancel():
         try:
             result.set_result(function())
-        except Exception as error:
+        except BaseException as error:
             result.set_exception(error)
 
 

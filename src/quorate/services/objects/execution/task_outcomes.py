@@ -8,8 +8,7 @@ node's time zone database, which `apply` must not read.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -70,7 +69,9 @@ def record_failure(
         _log.error("giving up on task %s, which becomes dead letter %s: %s", target, key.decode(), error)
     elif is_unknown:
         _log.warning("task %s has failed with an unknown outcome, which its callback is told: %s", target, error)
-    failure = TaskFailure(problem.name, problem.message, is_unknown, attempts, spec.name or None, _details_of(problem))
+    failure = TaskFailure(
+        problem.name, problem.message, is_unknown, attempts, spec.name or None, problem.details.decode()
+    )
     successors = _successors(key, task, spec.on_error, msgspec.json.encode(failure), now_ms, is_secret)
     return replace(retry, due_ms=now_ms, failure=AttemptFailure(error, now_ms, True), successors=successors)
 
@@ -107,10 +108,3 @@ def _next_run_ms(spec: TaskSpec, now_ms: int) -> int:
     except ValueError as error:  # The node that accepted the schedule may have a newer time zone database.
         _log.error("the cron task %s will run again in one day: %s", redact_url(spec.url), error)
         return now_ms + 86_400_000
-
-
-def _details_of(problem: Problem) -> dict[str, Any]:
-    """Return the members of the details, which are only passed on and so stay encoded."""
-    with suppress(msgspec.DecodeError, RecursionError):
-        return msgspec.json.decode(problem.details, type=dict[str, msgspec.Raw])
-    return {}
