@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 import quorate
+from django.conf import settings  # a lazy proxy, which the loader must not evaluate
 
 
 @quorate.activity(attempts=1, timeout=600)
@@ -39,6 +40,11 @@ def hold(file: str) -> int:
 @quorate.activity(attempts=1, timeout=0.2)
 def hang(how: str) -> None:
     time.sleep(600) if how == "sleep" else re.match("(a+)+b", "a" * 99)  # The match holds the GIL.
+
+
+@quorate.activity(attempts=1, timeout=600)
+async def block_loop(file: str) -> int:
+    return hold(file)
 
 
 @quorate.activity(attempts=2)
@@ -74,6 +80,11 @@ def lose_connection(file: str) -> None:
         settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": file}})
     connection.cursor().execute("select 1")
     connection.connection.close()
+
+
+@quorate.activity(attempts=1, timeout=600)
+async def block_loop(file: str) -> int:
+    return hold(file)
 
 
 @quorate.activity(attempts=2)
@@ -118,9 +129,9 @@ class Jobs:
 
         return eventually(read, f"job {key} has no outcome")
 
-    def hold(self, file: Path) -> list[int]:
+    def hold(self, file: Path, activity: str = "hold") -> list[int]:
         """Start an activity that runs until the file is deleted. Return the ids of its process and its node."""
-        self.start(file.name, "hold", file)
+        self.start(file.name, activity, file)
         eventually(lambda: file.exists() and file.read_text(), "the activity has not started")
         return [int(word) for word in re.findall(r"\d+", file.read_text())]
 
@@ -147,9 +158,11 @@ def test_stuck_process_is_killed_after_its_other_attempts(jobs: Jobs, tmp_path: 
     process_id, _ = jobs.hold(tmp_path / "long")
     for how in ("sleep", "match"):
         assert jobs.outcome(jobs.start(how, "hang", how)) == "Timeout True"
+    jobs.hold(tmp_path / "blocked", "block_loop")
     assert jobs.outcome(jobs.start("crash", "crash")) == "ObjectError True"
     (tmp_path / "long").unlink()
-    assert jobs.outcome("long") == "0"
+    (tmp_path / "blocked").unlink()
+    assert jobs.outcome("long") == jobs.outcome("blocked") == "0"
     eventually(lambda: not Path(f"/proc/{process_id}").exists(), "the stuck process is still running")
 
 

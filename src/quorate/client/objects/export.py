@@ -13,12 +13,6 @@ from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.openapi import CLASSES_EXTENSION, ClassSummary
 
 
-class _Description(msgspec.Struct):
-    """The part of the OpenAPI document that lists the classes, by their names in paths."""
-
-    classes: dict[str, ClassSummary] = msgspec.field(name=CLASSES_EXTENSION)
-
-
 async def export_pages(sender: RequestSender, names: Sequence[str]) -> AsyncGenerator[tuple[str, list[bytes]]]:
     """Yield the class name and the lines of each page. Without `names`, all classes are exported."""
     for name, summary in (await _select_classes(sender, names)).items():
@@ -38,7 +32,8 @@ async def _select_classes(sender: RequestSender, names: Sequence[str]) -> dict[s
     """Return the classes to export. Raises `InvalidCommand` instead of omitting one."""
     response = await sender.request("GET", "/openapi.json", "", {}, b"")
     try:
-        classes = msgspec.json.decode(response.body, type=_Description).classes
+        document = msgspec.json.decode(response.body, type=dict[str, object])
+        classes = msgspec.convert(document.get(CLASSES_EXTENSION), dict[str, ClassSummary])
     except msgspec.DecodeError as error:
         raise QuorateError(f"the server at this URL is not the objects API of a Quorate node: {error}") from error
     available = " ".join(summary.name for summary in classes.values() if summary.can_list) or "none"

@@ -128,11 +128,12 @@ def take_pending_tasks(instance: ObjectBase) -> list[PendingTask]:
 
 
 def is_transaction(function: object) -> bool:
-    return getattr(function, TRANSACTION_ATTR, None) is True  # A mock or an RPC client has every attribute.
+    # A mock or an RPC client has every attribute.
+    return callable(function) and getattr(function, TRANSACTION_ATTR, None) is True
 
 
 def is_activity(function: object) -> bool:
-    return isinstance(function, FunctionType) and hasattr(function, ACTIVITY_ATTR)
+    return type(function) is FunctionType and hasattr(function, ACTIVITY_ATTR)
 
 
 def receiver_count(function: object) -> int:

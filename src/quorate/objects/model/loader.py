@@ -41,7 +41,7 @@ class UserCode:
         self.object_types: dict[str, ObjectType[Any]] = {}
         self.transactions: dict[str, RemoteFunction] = {}
         self.activities: dict[str, RemoteFunction] = {}
-        for definition in definitions:
+        for definition in filter(callable, definitions):  # Inspecting Django's lazy settings would evaluate them.
             if isinstance(definition, type) and issubclass(definition, ObjectBase):
                 if (
                     definition is not public_base(definition)
@@ -50,7 +50,7 @@ class UserCode:
                 ):
                     self._add_type(object_type_of(definition))
             elif is_transaction(definition) and not isinstance(definition, type):
-                name = definition.__name__  # type: ignore[attr-defined]
+                name = definition.__name__
                 self.transactions[name] = RemoteFunction(cast(Any, definition), name)
             elif is_activity(definition):
                 self._add_activity(definition)

@@ -27,6 +27,7 @@ from quorate.objects.model.pydantic_json import encode_finite, encode_input, has
 from quorate.objects.model.reflection import RemoteFunction
 from quorate.objects.protocol.messages import (
     MAX_RESULT_BYTES,
+    NOT_STARTED,
     ActivityResult,
     OutboundRequest,
     Problem,
@@ -67,6 +68,9 @@ class ActivityAttempt:
     async def run(self, threads: ActivityThreads | None) -> ActivityResult:
         """Run the function in another thread, or in this one if `threads` is None."""
         request, loop = self._request, asyncio.get_running_loop()
+        if self._is_async and threads is not None and await threads.is_loop_blocked():
+            message = "an async activity is blocking the event loop: define it with `def`, or use asyncio.to_thread"
+            return ActivityResult(request.work_id, problem=Problem(NOT_STARTED, "NotStarted", message), is_stuck=True)
         deadline_s = loop.time() + request.timeout_s
         CURRENT_ACTIVITY.set(ActivityInfo(request.task_id, request.attempt))
         try:

@@ -23,6 +23,7 @@ Args = TypeVarTuple("Args")
 ACTIVITY_STACK_BYTES: Final = 2 << 20
 """Stacks count against the worker's memory limit, which 128 threads would reach with the usual size of 8 MiB."""
 MAX_IDLE_THREADS: Final = 32
+BLOCKED_AFTER_S: Final = 1.5
 CLOSE_TIMEOUT_S: Final = 1.0
 _STACK_SIZE_LOCK: Final = threading.Lock()
 
@@ -69,6 +70,16 @@ class ActivityThreads:
         if self._loop_thread is None:
             self._loop_thread = LoopThread("async-activities", _ActivityLoop)
         return await asyncio.wrap_future(self._loop_thread.submit(coroutine))
+
+    async def is_loop_blocked(self) -> bool:
+        """Return whether the shared loop has not responded within `BLOCKED_AFTER_S`."""
+        if self._loop_thread is None:
+            return False
+        response: Future[None] = Future()
+        self._loop_thread.loop.call_soon_threadsafe(_resolve, response, lambda: None)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.wrap_future(response), BLOCKED_AFTER_S)
+        return response.cancel()
 
     def close(self) -> None:
         """End the idle threads and the loop. A function that is still running is left behind."""

@@ -117,7 +117,9 @@ class ActivityPool:
         if (assignment := process.assigned.pop(result.work_id, None)) is None:
             return
         assignment[1].cancel()
-        if result.is_stuck and process is self._current:
+        # An attempt that has not started can wait, so it is no reason to kill others.
+        can_retire = result.outcome_unknown or len(self._retired) < MAX_RETIRED
+        if result.is_stuck and process is self._current and can_retire:
             assert result.problem is not None
             _log.warning("replacing the activity process, because %s", result.problem.message)
             self._retired.append(process)

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from quorate.lab.simulation.workloads.eventual.fixtures import BOARD
-from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, FramedServer
+from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, FramedConnection, FramedServer
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
@@ -52,9 +52,9 @@ class EventualServer(FramedServer):
         self._on_start()
         await super().start()
 
-    async def handle_request(self, body: bytes) -> bytes:
+    async def handle_request(self, body: bytes, connection: FramedConnection) -> bytes:
         if not body.startswith(PREFIX):
-            return await super().handle_request(body)
+            return await super().handle_request(body, connection)
         request = msgspec.msgpack.decode(body[len(PREFIX) :], type=EventualRequest)
         check_result = self._on_request(request)
         eventual, target, options = self.frontend.eventual, ObjectName(BOARD, request.key), request.options

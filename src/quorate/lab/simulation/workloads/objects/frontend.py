@@ -89,7 +89,7 @@ class FramedServer:
         loop = asyncio.get_running_loop()
         config = self._config
         self._server = await loop.create_server(
-            lambda: _Connection(self), config.host, config.port, start_serving=False
+            lambda: FramedConnection(self), config.host, config.port, start_serving=False
         )
 
     async def open(self) -> None:
@@ -100,7 +100,7 @@ class FramedServer:
         if self._server is not None:
             self._server.close()
 
-    async def handle_request(self, body: bytes, connection: _Connection) -> bytes:
+    async def handle_request(self, body: bytes, connection: FramedConnection) -> bytes:
         """Execute an encoded `Request` and return the encoded `Reply`."""
         request = msgspec.msgpack.decode(body, type=Request)
         if request.kind == TASKS:
@@ -168,7 +168,7 @@ class FramedServer:
         return RequestResult(problem=page) if isinstance(page, Problem) else RequestResult(msgspec.json.encode(page))
 
 
-class _Connection(asyncio.Protocol):
+class FramedConnection(asyncio.Protocol):
     """The server side of a simulated objects client's connection, which handles each request in its own task."""
 
     transport: asyncio.Transport
