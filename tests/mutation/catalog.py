@@ -18,6 +18,7 @@ from tests.mutation.consensus_mutants import (
 from tests.mutation.mutant import Mutant
 from tests.mutation.node_mutants import groups, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
+    activities,
     consul,
     etcd_auth,
     etcd_frontend,
@@ -54,6 +55,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *two_phase_commit.MUTANTS,
     *recipes.MUTANTS,
     *objects.MUTANTS,
+    *activities.MUTANTS,
     *sharding.MUTANTS,
     *eventual.MUTANTS,
     *consul.MUTANTS,

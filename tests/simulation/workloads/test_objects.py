@@ -18,6 +18,7 @@ def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     assert all(result.coverage[name] for name in ("calls completed", "transactions completed", "strong reads"))
     assert result.coverage["watched states"]
     assert all(result.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
+    assert any(count for name, count in result.coverage.items() if "callbacks after" in name)
 
 
 @pytest.mark.integration

@@ -150,14 +150,14 @@ class ShardOperator:
 
     # --- final checks ------------------------------------------------------------------------
 
-    def synchronize_clocks(self) -> None:
+    def synchronize_clocks(self, min_time_ms: int = 0) -> None:
         """Advance the wall clock of every node to the latest time from which a task may have been dated.
 
         User code dates a task by the true time, and a leader postpones it by its own clock. Simulated clocks differ by
         many minutes, and under a leader whose clock is behind, the task would wait that long.
         """
         machines = [self._cluster.machine(node) for node in self._cluster.nodes]
-        latest_ms = self.invariants.latest_time_ms
+        latest_ms = max(self.invariants.latest_time_ms, min_time_ms)
         for machine in machines:
             latest_ms = max(latest_ms, machine.wall_ms(), EPOCH_MS + int(machine.true_s() * 1000))
         for machine in machines:

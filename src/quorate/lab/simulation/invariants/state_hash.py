@@ -46,6 +46,8 @@ class StateHashChecker:
         """Like `on_applied`, for a node that has caught up after its start and begins to serve clients."""
         self.create_router: Callable[[Any, Any], Any] = lambda host, config: None
         """A workload whose checks need the routers of a sharded service sets this to a function that creates them."""
+        self.on_report: Callable[[Any], None] = lambda event: None
+        """Receives the events that user code reports in the simulated worker processes of the objects service."""
         self._batch_checksums: dict[int, tuple[NodeId, int]] = {}
         """Maps the state number after a batch to (first node to reach it, checksum of the batch and its results)."""
         self._state_checksums: dict[int, tuple[NodeId, int]] = {}

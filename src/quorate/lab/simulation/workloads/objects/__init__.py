@@ -5,6 +5,7 @@ Start with `workload`, which connects the service to the simulator.
 - `fixtures` defines the object types and transactions under test.
 - `releases` changes them for rollouts.
 - `journals` adds objects with slow, nondeterministic methods and timers, and their checks.
+- `workflows` adds objects with activities, callbacks and cron tasks, and their checks.
 - `client` sends the requests, through the simple protocol in `frontend`.
 - `sharded_client` adds the requests that matter when the service has several shards.
 - `checker` and `deletion_checker` compare the responses with the final state.

@@ -12,6 +12,7 @@ from quorate.lab.simulation.invariants.losses import RecoveryLosses
 from quorate.lab.simulation.workloads.objects.chores import ChoreHistory
 from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
+from quorate.lab.simulation.workloads.objects.workflows.checker import WorkflowHistory
 
 CELL: Final = "cell"
 FOLLOW_UP_PREFIX: Final = "then-"
@@ -55,6 +56,7 @@ class ObjectsHistory:
         self.deletions = DeletionHistory()
         self.journals = JournalHistory()
         self.chores = ChoreHistory()
+        self.workflows = WorkflowHistory()
         self.finished_clients = 0
         self.new_methods: Callable[[], list[str]] = list
         """Returns the methods that rollouts have added, as soon as one node serves them."""

@@ -57,7 +57,7 @@ async def assign_named(t: Transaction, chore: str, to: str) -> None:
 
 def chore_of(task: TaskInfo) -> str | None:
     """Return the id of the chore that a task runs, or None if it is another kind of task."""
-    chore: str | None = task.body.get("chore")
+    chore: str | None = task.body.get("chore") if isinstance(task.body, dict) else None
     return chore
 
 

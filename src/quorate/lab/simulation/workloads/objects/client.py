@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -28,14 +29,28 @@ from quorate.lab.simulation.workloads.objects.checker import (
 )
 from quorate.lab.simulation.workloads.objects.chores import CHORE_KEYS, CHORE_LOG, chore_of
 from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
-from quorate.lab.simulation.workloads.objects.frontend import DELETE, LIST, QUERY, TASKS, Reply, Request
+from quorate.lab.simulation.workloads.objects.frontend import (
+    DELETE,
+    LIST,
+    QUERY,
+    RESUME,
+    TASKS,
+    Reply,
+    Request,
+    list_tasks,
+)
 from quorate.lab.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
+from quorate.lab.simulation.workloads.objects.workflows.client import (
+    WorkflowClient,
+    find_workflow_violation,
+    workflow_of,
+)
 from quorate.net.http1.client import ClientResponse
 from quorate.objects.protocol.messages import NEWER_SCHEMA, Problem
 from quorate.objects.protocol.request_id import make_request_id, request_timestamp_ms
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import PrimaryChooser
-from quorate.objects.protocol.task_info import TaskInfo, TaskPage
+from quorate.objects.protocol.task_info import TaskPage
 from quorate.services.api import ConsistencyLevel
 from quorate.services.objects.execution.result import shard_failure
 from quorate.services.objects.http.common import problem_response
@@ -74,13 +89,14 @@ class WorkloadClient:
         self._clock_offset_ms = 0
         """How far the cluster's clock is ahead of this client's."""
         self._primaries: Final = PrimaryChooser(world.random, lambda slot: (slot, slot + 1))
+        self._workflows: Final = WorkflowClient(history.workflows, world.random, self._write_unrecorded)
         self._last_key = self.cells[0]
         """The cell in the latest recorded response to a method call or transaction."""
 
     def activities(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the activities from which the client chooses. The more frequent ones occur twice."""
         writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate]
-        return [*writes, self.use_journals, self.use_chores, self.query_cells, self.read, self.read]
+        return [*writes, self.use_journals, self.use_chores, self.use_workflows, self.query_cells, self.read, self.read]
 
     async def query_cells(self) -> None:
         """Query an index. Sizes only grow, so every cell that a recent write has taken to the minimum must appear."""
@@ -244,6 +260,8 @@ class WorkloadClient:
             if reply.problem is not None:
                 return
             tasks = msgspec.json.decode(reply.result, type=TaskPage).tasks
+            await self._workflows.change_task(tasks, self._send)
+            tasks = [task for task in tasks if not workflow_of(task)]
             if tasks and (chore := chore_of(task := random.choice(tasks))) is not None:
                 chores.scheduled.add(chore)
                 if random.random() < 0.7:
@@ -267,6 +285,16 @@ class WorkloadClient:
             request = Request("assign_named", msgspec.json.encode(arguments))
         if await self._send_with_retries(record, request) is not None:
             self._history.chores.scheduled.add(record.id)
+
+    async def use_workflows(self) -> None:
+        """Start or disturb a workflow, and sometimes resume the activities that a shard recovery has paused."""
+        await self._workflows.step(self._history.new_methods())
+        if self._history.losses.first_indexes and self._world.random.random() < 0.2:
+            with contextlib.suppress(Refused, OutcomeUnknown):
+                await self._send(Request(RESUME, b"", kind=TASKS))
+
+    async def _write_unrecorded(self, request: Request) -> Reply | None:
+        return await self._send_with_retries(RequestRecord(self._new_request_id(), self._world.now_s()), request)
 
     async def _send_with_retries(self, record: RequestRecord, request: Request) -> Reply | None:
         """Send the request, retrying as the Python client does, and return the result or the error of the user's code.
@@ -462,6 +490,8 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
         await _check_indexes(client, world, {key: len(log) for key, log in logs.items()})
         await _check_deletions(client, world)
         await _check_chores(client, world)
+        if found := await find_workflow_violation(history.workflows, history.losses, partial(call_until_done, client)):
+            world.fail(*found)
 
 
 async def _check_indexes(client: StateMachineClient, world: ClientWorld, sizes: dict[str, int]) -> None:
@@ -470,7 +500,7 @@ async def _check_indexes(client: StateMachineClient, world: ClientWorld, sizes: 
         order_by = world.random.choice([field, f"-{field}"])
         try:
             async with asyncio.timeout(BACKFILL_TIMEOUT_S):
-                reply = await _call_until_done(client, Request(QUERY, msgspec.json.encode((field, 0, order_by, 5))))
+                reply = await call_until_done(client, Request(QUERY, msgspec.json.encode((field, 0, order_by, 5))))
         except TimeoutError:
             world.fail("indexes", f"the index of {field} never became ready")
             return
@@ -493,7 +523,7 @@ async def _check_deletions(client: StateMachineClient, world: ClientWorld) -> No
 async def _check_chores(client: StateMachineClient, world: ClientWorld) -> None:
     """Retry the chores until none is left, and then check which of them have run."""
     deadline_s = 2 * world.now_s() + TASK_TIMEOUT_S
-    while tasks := [task for task in await _list_tasks(client) if chore_of(task) is not None]:
+    while tasks := [task for task in await list_tasks(partial(call_until_done, client)) if chore_of(task) is not None]:
         if world.now_s() > deadline_s:
             world.fail("tasks", f"retried tasks never ran: {', '.join(task.id for task in tasks)}")
             return
@@ -506,16 +536,6 @@ async def _check_chores(client: StateMachineClient, world: ClientWorld) -> None:
     for check, text in history.chores.violations(done, history.losses.excuses):
         world.fail(check, text)
         return
-
-
-async def _list_tasks(client: StateMachineClient) -> list[TaskInfo]:
-    tasks: list[TaskInfo] = []
-    after: str | None = ""
-    while after is not None:
-        reply = await _call_until_done(client, Request(LIST, msgspec.json.encode({"after": after}), kind=TASKS))
-        page = msgspec.json.decode(reply.result, type=TaskPage)
-        tasks, after = tasks + page.tasks, page.next
-    return tasks
 
 
 def _reorder_members(arguments: bytes, random: Random) -> bytes:
@@ -544,10 +564,10 @@ async def read_log(client: StateMachineClient, key: str) -> list[str]:
 
 async def _read_object(client: StateMachineClient, kind: str, key: str) -> Reply:
     """Read an object's state with strong consistency, retrying until it succeeds."""
-    return await _call_until_done(client, Request("", b"{}", key, level=ConsistencyLevel.STRONG.value, kind=kind))
+    return await call_until_done(client, Request("", b"{}", key, level=ConsistencyLevel.STRONG.value, kind=kind))
 
 
-async def _call_until_done(client: StateMachineClient, request: Request) -> Reply:
+async def call_until_done(client: StateMachineClient, request: Request) -> Reply:
     while True:
         try:
             reply = msgspec.msgpack.decode(await client.call(msgspec.msgpack.encode(request)), type=Reply)

@@ -21,6 +21,7 @@ from quorate.lab.simulation.workloads.objects.chores import ChoreLog, assign_nam
 from quorate.lab.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SOURCE_KEY
 from quorate.lab.simulation.workloads.objects.journals import Journal, append_in_transaction, recreate, set_timer
 from quorate.lab.simulation.workloads.objects.worker_process import current_process
+from quorate.lab.simulation.workloads.objects.workflows.fixtures import WORKFLOW_DEFINITIONS
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
 
@@ -123,4 +124,5 @@ async def bury(t: Transaction, id: str) -> int:
 DEFINITIONS: Final = (
     *(touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate),
     *(ChoreLog, do_chore, assign_named),
+    *WORKFLOW_DEFINITIONS,
 )

@@ -6,7 +6,8 @@ The frame format is defined in `quorate.lab.simulation.harness.framed_wire`.
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, suppress
 from functools import lru_cache
 from typing import Final, Literal, cast
 
@@ -18,6 +19,7 @@ from quorate.objects.model.schema import parse_schema
 from quorate.objects.protocol.indexes import Condition, Query
 from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.api import ConsistencyLevel, FrontendConfig
 from quorate.services.objects.execution.result import (
     STRONG_READ,
@@ -44,6 +46,8 @@ keys, or null if the node's code does not index the field.
 """
 TASKS: Final = "tasks"
 """The value of `Request.kind` for tasks. `name` is "list" with a query as the arguments, or "retry" or "cancel"."""
+RESUME: Final = "resume"
+"""The `name` of a request for tasks that tries to resume activities after a restore or recovery."""
 
 _parse_schema: Final = lru_cache(maxsize=64)(parse_schema)
 
@@ -75,6 +79,17 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     token: SessionToken
     age_ms: int | None
     revision: int
+
+
+async def list_tasks(call: Callable[[Request], Awaitable[Reply]]) -> list[TaskInfo]:
+    """Return all pages of tasks. `call` retries a request until it succeeds."""
+    tasks: list[TaskInfo] = []
+    after: str | None = ""
+    while after is not None:
+        reply = await call(Request(LIST, msgspec.json.encode({"after": after}), kind=TASKS))
+        page = msgspec.json.decode(reply.result, type=TaskPage)
+        tasks, after = tasks + page.tasks, page.next
+    return tasks
 
 
 class FramedServer:
@@ -161,6 +176,10 @@ class FramedServer:
         return msgspec.structs.replace(page.result, value=msgspec.json.encode(keys))
 
     async def _handle_task_request(self, request: Request) -> RequestResult:
+        if request.name == RESUME:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.frontend.enable_outbound(), DEADLINE_S)
+            return RequestResult()
         if request.name != LIST:
             action: Literal["retry", "cancel"] = "retry" if request.name == "retry" else "cancel"
             return RequestResult(problem=await self.frontend.change_task(action, request.key, DEADLINE_S))

@@ -72,6 +72,11 @@ class ObservedStore(ObjectsStore):
             self._checker.report_violation("revision order", text)
 
     def _write(self, commit: Commit) -> int:
+        for task in commit.tasks:
+            previous = self.tasks.find(task.predecessor) if task.spec.cron else None
+            if previous is not None and previous.failure is None and task.spec.due_ms <= previous.spec.due_ms:
+                text = f"node {self._node}: the run after task {task.predecessor.decode()} is not due later than it"
+                self._checker.report_violation("cron tasks", text)
         revision = super()._write(commit)
         # Waiting for the final checks is not enough: a task that repeats forever exhausts the memory first.
         for task_id in commit.completed_tasks:

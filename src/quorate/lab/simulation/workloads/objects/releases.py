@@ -21,6 +21,7 @@ from quorate.lab.simulation.harness.release_operator import (
     has_toggled_index,
 )
 from quorate.lab.simulation.workloads.objects.fixtures import DEFINITIONS, LOG_FIELD, CellBase, FollowUp
+from quorate.lab.simulation.workloads.objects.workflows.fixtures import define_release
 from quorate.objects.model.loader import UserCode
 
 REMINDER_DELAY_S: Final = 1e9
@@ -53,7 +54,8 @@ def load_release(release: tuple[str, ...], *other_classes: type) -> UserCode:
     }
     options = {"version": len(log_fields), "indexes": ["size", "parity"] if has_toggled_index(release) else ["size"]}
     cell = types.new_class("Cell", (CellBase,), options, lambda body: body.update(namespace))
-    return UserCode([cell, *DEFINITIONS, *other_classes])
+    added = [function for name in new_methods(release) for function in define_release(f"_{name}")]
+    return UserCode([cell, *DEFINITIONS, *added, *other_classes])
 
 
 def _names(release: tuple[str, ...], prefix: str, kind: str) -> list[str]:

@@ -2,7 +2,8 @@
 
 A restored cluster must have every write that was acknowledged before its backup began. It may have any later request,
 but only whole and at most once, and it must run the tasks that those requests scheduled. The restored node loses power
-once, while it resolves the transactions and slot moves that the backup caught in progress.
+once, while it resolves the transactions and slot moves that the backup caught in progress. It must run no
+activity until it is resumed, and then finish its workflows without denying an effect of the original cluster.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -25,8 +27,15 @@ from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.lab.simulation.runtime.scheduler import Simulation, UnhandledError
 from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
-from quorate.lab.simulation.workloads.objects.client import CALL_TIMEOUT_S, HISTORY_KEY, RETRY_DELAY_S, read_log
+from quorate.lab.simulation.workloads.objects.client import (
+    CALL_TIMEOUT_S,
+    HISTORY_KEY,
+    RETRY_DELAY_S,
+    call_until_done,
+    read_log,
+)
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.workflows.client import find_workflow_violation
 from quorate.node.disaster_recovery import RecoveryError, RecoveryOptions, inspect_backup, restore_backup
 from quorate.services.sharded import ShardedService
 from quorate.storage.backup import CorruptBackupError
@@ -52,7 +61,8 @@ def find_restore_violations(
         try:
             restored.restore(backup, workload.world.cluster.releases.get(0, ()))
             problems = [*expected.violations(restored.read_final_logs(expected, cells))]
-        except (Violation, UnhandledError, RecoveryError, CorruptBackupError) as error:
+            problems += restored.finish_workflows(history)
+        except (Violation, UnhandledError, RecoveryError, CorruptBackupError, TimeoutError) as error:
             problems = [("recovery", format_error(error))]
         finally:
             restored.close()
@@ -81,7 +91,11 @@ class _RestoredCluster:
         self._random = random
         self._start_time_ms = max(time_ms, EPOCH_MS)
         self._simulation = Simulation(random.getrandbits(64))
-        services = [create_service(0, StateHashChecker(self._simulation.stop))]
+        self._checker = StateHashChecker(self._simulation.stop)
+        self._checker.on_report = lambda attempt: self._simulation.stop(
+            Violation("paused activities", f"an attempt of {attempt.workflow} started before activities were resumed")
+        )
+        services = [create_service(0, self._checker)]
         self._cluster = SimulatedCluster(self._simulation, ClusterSettings(1, services))
 
     def restore(self, backup: SavedBackup, release: tuple[str, ...]) -> None:
@@ -128,6 +142,21 @@ class _RestoredCluster:
                 raise Violation("liveness", f"the restored cluster never finished {', '.join(pending)}") from None
 
         return self._simulation.run(self._simulation.boot(client_host(1)), read())
+
+    def finish_workflows(self, history: ObjectsHistory) -> list[tuple[str, str]]:
+        """Resume the activities, and return (check, description) for the first workflow that ends wrongly."""
+        workflows, machine = history.workflows.for_restore(), self._cluster.machine(0)
+
+        def advance_clock(time_ms: int) -> None:
+            machine.wall_offset_ms += max(time_ms - machine.wall_ms(), 0)
+
+        async def finish() -> list[tuple[str, str]]:
+            async with StateMachineClient(self._cluster.client_addresses(), self._random, CALL_TIMEOUT_S) as client:
+                found = await find_workflow_violation(workflows, history.losses, partial(call_until_done, client))
+            return [found] if found else []
+
+        self._checker.on_report, workflows.advance_clocks = workflows.on_attempt, advance_clock
+        return self._simulation.run(self._simulation.boot(client_host(2)), asyncio.wait_for(finish(), TIMEOUT_S))
 
     def close(self) -> None:
         for host in [*self._simulation.machines]:

@@ -48,7 +48,7 @@ class ShardedClient(WorkloadClient):
 
     def activities(self) -> list[Callable[[], Awaitable[None]]]:
         added = [self.invite_write_skew, self.touch_chosen_cell, self.write_then_read, self.use_timer]
-        return [*super().activities(), *added, self.list_journals]
+        return [*super().activities(), *added, self.use_workflows, self.list_journals]
 
     def _new_request_id(self) -> str:
         if self._world.random.random() >= OPAQUE_ID_PROBABILITY:

@@ -23,6 +23,8 @@ from quorate.lab.simulation.workloads.objects.restores import find_restore_viola
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
 from quorate.lab.simulation.workloads.objects.watches import run_with_watch
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
+from quorate.lab.simulation.workloads.objects.workflows.checker import WORKFLOW_COVERAGE
+from quorate.lab.simulation.workloads.objects.workflows.fixtures import serve_post
 from quorate.objects.model.loader import UserCode
 from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
@@ -47,7 +49,8 @@ def _load_code() -> UserCode:
 
 def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
     """Return the objects frontend and store, with the production worker in simulated processes."""
-    service = make_service(lambda: simulated_worker(_load_code(), PROCESS_BEHAVIOR), FramedServer)
+    behavior = replace(PROCESS_BEHAVIOR, on_report=lambda attempt: checker.on_report(attempt))
+    service = make_service(lambda: simulated_worker(_load_code(), behavior, serve_post), FramedServer)
     return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
 
 
@@ -55,7 +58,10 @@ def _create_scenario(workload: Workload) -> Scenario:
     plan = workload.plan
     client_type = ShardedClient if plan.shards > 1 else WorkloadClient
     history = workload.shared[HISTORY_KEY] = ObjectsHistory()
+    history.workflows.coverage = workload.coverage
+    workload.checker.on_report = history.workflows.on_attempt
     if (world := workload.world) is not None:
+        history.workflows.advance_clocks = world.shards.synchronize_clocks
         history.losses = world.shards.invariants.losses
         history.new_methods = lambda: new_methods(world.cluster.served_release)
         loss_times_s = [injection.at_s for injection in plan.injections if injection.fault in CODE_LOSING_FAULTS]
@@ -72,6 +78,7 @@ OBJECTS: Final = SimulatedService(
     describe,
     _create_scenario,
     required_coverage=(
+        *WORKFLOW_COVERAGE,
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
         *("watched states", "watches interrupted"),
