@@ -102,7 +102,10 @@ def test_transactions_commit_while_slots_move() -> None:
 
 @pytest.mark.parametrize("loses_objects", [False, True])
 def test_backups_are_restored_and_checked(loses_objects: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    prepare_restore = ObjectsStore.prepare_restore
+
     def lose_objects(store: ObjectsStore, revision_bump: int) -> None:
+        prepare_restore(store, revision_bump)
         for key in store.objects.keys(b"", None, 3):
             store.objects.delete(key)
 
