@@ -34,6 +34,8 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
         for each in KEYS:
             objects.call(bank.Account.add, each, 1)
         revision = objects.get(bank.Account, key).revision
+        watch = objects.watch(bank.Account, key)
+        assert next(watch).revision == revision
         # A strong listing through a node waits until its replicas have all writes, so none can be lost.
         for url in urls:
             with quorate.Objects(url, timeout=READY_TIMEOUT_S) as direct:
@@ -60,7 +62,9 @@ def test_shards_are_recovered_from_two_lost_disks_of_five(make_cluster: MakeClus
             objects.get(bank.Account, key, consistency="session")
         assert objects.get(bank.Account, key, consistency="session").revision > revision + 10**8
         assert {account.key: account.money for account in objects.list(bank.Account)} == dict.fromkeys(KEYS, 1)
+        assert next(watch).revision > revision + 10**8
         objects.run(bank.transfer, key, KEYS[-1], 1)
+        assert any(account.money == 0 for account in watch)
 
     cluster.start_node(returning)
     returning.exit_code()

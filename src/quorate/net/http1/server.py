@@ -601,8 +601,10 @@ class HttpConnection(asyncio.Protocol):
                     if chunk:
                         self._write(self._h11.send(h11.Data(data=chunk)))
                     del chunk  # The next one may take long.
-                    # Yield even if the client reads quickly.
-                    await self._server.scheduler.turn(Priority.FOREGROUND, self._server, work=50)
+                    if subscription is None:  # Yield even if the client reads quickly. Events are awaited anyway.
+                        await self._server.scheduler.turn(Priority.FOREGROUND, self._server, work=50)
+                    if self._drained.is_set():
+                        continue
                     try:
                         async with asyncio.timeout(timeout_s):
                             await self._drained.wait()

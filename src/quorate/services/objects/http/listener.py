@@ -195,7 +195,7 @@ class HttpListener:
         self._locator = executor.locator
         self._eventual = EventualRoutes(executor)
         self._tasks = TaskRoutes(executor.task_manager)
-        self._watches = WatchRoutes(executor.watches, config)
+        self._watches = WatchRoutes(executor.watches, config, self._find_read_refusal)
         self._authenticate = authenticate
         self._config = config
         self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
@@ -316,6 +316,21 @@ class HttpListener:
             return outage_response(found)
         response = problem_response(found) if isinstance(found, Problem) else self._handle_request(request, found)
         return await response if isinstance(response, Awaitable) else response
+
+    async def _find_read_refusal(self, type_name: str) -> Problem | None:
+        """Return why the current code does not let callers read objects of this class, or None if it does."""
+        found: Catalogue | Problem
+        try:
+            found = self._require_catalogue(None, type_name)
+        except _NeedsOtherCatalogue:
+            found = await self._executor.find_catalogue(type_name)
+        if isinstance(found, Problem):
+            return found
+        try:
+            _check_allowed(found, type_name, "read")
+        except RequestError as error:
+            return error.problem
+        return None
 
     def _token_owner(self, request: Request) -> str | None:
         """Return the owner of the request's bearer token, or None if it has no valid token."""

@@ -6,7 +6,7 @@ therefore reported as the last event of a stream, even if it is also the first.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
@@ -24,7 +24,7 @@ from quorate.objects.protocol.watch_events import (
 )
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.execution.result import RequestResult
-from quorate.services.objects.http.common import RequestError, problem_response
+from quorate.services.objects.http.common import problem_response
 from quorate.services.objects.routing.watches import Watcher, WatchHub, is_failure
 
 MAX_CONNECTION_SHARE: Final = 0.75
@@ -59,16 +59,18 @@ def outage_response(problem: Problem) -> Response:
 class WatchRoutes:
     """Admits watches, and streams their events."""
 
-    def __init__(self, hub: WatchHub, config: FrontendConfig) -> None:
+    def __init__(
+        self, hub: WatchHub, config: FrontendConfig, find_refusal: Callable[[str], Awaitable[Problem | None]]
+    ) -> None:
+        """`find_refusal` returns why a class cannot be read now. The rules can change while a stream is open."""
+        self._find_refusal = find_refusal
         self._hub = hub
         self._config = config
         self._watchers: FairShare[Watcher] = FairShare()
 
     def watch(self, target: ObjectName, request: Request) -> StreamingResponse:
-        """Return an object's event stream. Raises `RequestError` if the client may not have another one."""
+        """Return an object's event stream."""
         client = self._config.connections.client_at(request.peer)
-        if not self._make_room(client):
-            raise RequestError(_TOO_MANY.code, _TOO_MANY.message, _TOO_MANY.name)
         subscription = Subscription(STALL_TIMEOUT_S, _encode_problem(_TOO_SLOW))
         events = self._stream(target, request, client)
         return StreamingResponse(EVENT_STREAM, events, _HEADERS, subscription=subscription)
@@ -88,7 +90,7 @@ class WatchRoutes:
         return victim is not None
 
     async def _stream(self, target: ObjectName, request: Request, client: ClientId) -> AsyncIterator[bytes]:
-        if not self._make_room(client):  # Other streams may have started since `watch`.
+        if not self._make_room(client):
             yield _encode_problem(_TOO_MANY)
             return
         last_id = request.headers.get("last-event-id")
@@ -99,6 +101,9 @@ class WatchRoutes:
                 while result is None or not is_failure(result):
                     if result is None or str(result.revision) == last_id:
                         yield HEARTBEAT
+                    elif (refusal := await self._find_refusal(target.type_name)) is not None:
+                        result = RequestResult(problem=refusal)
+                        break
                     else:
                         last_id = str(result.revision)
                         # While the client is slow, the node holds this state, its event and the next state.

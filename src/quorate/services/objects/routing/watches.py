@@ -44,6 +44,8 @@ MAX_PAUSE_S: Final = 1.0
 READ_TIMEOUT_S: Final = 3.0
 WAKE_WORK: Final = 100
 """The scheduler is charged this much for each task that is woken to read or to send a state."""
+BYTES_PER_WAKE: Final = 32 << 10
+"""Sending this much of a state counts as one more watcher, for the scheduler and for the pause."""
 
 
 def is_failure(result: RequestResult) -> bool:
@@ -57,18 +59,33 @@ class Watcher:
     def __init__(self) -> None:
         self._revision: int | None = None
         self._unread: RequestResult | None = None
-        self._has_unread: Final = asyncio.Event()
+        self._waiter: asyncio.Future[None] | None = None
         self._has_failed = False
 
+    def needs(self, result: RequestResult) -> bool:
+        return not self._has_failed and (result.revision != self._revision or is_failure(result))
+
     def deliver(self, result: RequestResult) -> None:
-        if not self._has_failed and (is_failure(result) or result.revision != self._revision):
+        if self.needs(result):
             self._revision, self._unread, self._has_failed = result.revision, result, is_failure(result)
-            self._has_unread.set()
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     async def next(self, timeout_s: float | None) -> RequestResult | None:
         """Return the next result, or None if there is none in time. No result follows one that `is_failure`."""
-        await _wait(self._has_unread, timeout_s)
-        self._has_unread.clear()
+        if self._unread is None:
+            # Every heartbeat is a timeout, and `asyncio.timeout` would raise two exceptions for it.
+            loop = asyncio.get_running_loop()
+            self._waiter = loop.create_future()
+            timer = None if timeout_s is None else loop.call_later(timeout_s, self._wake)
+            try:
+                await self._waiter
+            finally:
+                if timer is not None:
+                    timer.cancel()
         result, self._unread = self._unread, None
         return result
 
@@ -146,8 +163,10 @@ class WatchHub:
         read = partial(self._reads.submit, watched.target, Call("", b"{}"), STRONG_READ, READ_TIMEOUT_S)
         result = await await_result(read)
         assert result is not None, "reading the fields has no effects"
-        await self._wake(partial(watcher.deliver, result) for watcher in watchers)
-        if (pause_s := len(watchers) * PAUSE_PER_WATCHER_S) > POLL_PAUSE_S:
+        watchers = [watcher for watcher in watchers if watcher.needs(result)]
+        weight = 1 + len(result.value) // BYTES_PER_WAKE
+        await self._wake((partial(watcher.deliver, result) for watcher in watchers), weight)
+        if (pause_s := len(watchers) * weight * PAUSE_PER_WATCHER_S) > POLL_PAUSE_S:
             await asyncio.sleep(min(pause_s, MAX_PAUSE_S))
         return None if is_failure(result) else result.token.indexes[0][0]
 
@@ -167,11 +186,11 @@ class WatchHub:
             await asyncio.sleep(POLL_PAUSE_S)
         del self._polled[shard]
 
-    async def _wake(self, callbacks: Iterable[Callable[[], None]]) -> None:
+    async def _wake(self, callbacks: Iterable[Callable[[], None]], weight: int = 1) -> None:
         def steps() -> Steps[None]:
             for callback in callbacks:
                 callback()
-                yield WAKE_WORK
+                yield weight * WAKE_WORK
 
         await self._scheduler.run(steps(), Priority.FOREGROUND, self)
 
@@ -183,7 +202,9 @@ class WatchHub:
             was_written = asyncio.Event()
             writes.listeners[was_written.set] = None
             try:
-                await _wait(was_written, POLL_HOLD_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_HOLD_S):
+                        await was_written.wait()
             finally:
                 del writes.listeners[was_written.set]
         if await shard.read_gate.wait(STRONG_READ) is None:
@@ -194,9 +215,3 @@ class WatchHub:
         # The transaction that holds a lock may have committed on another shard. A read waits for its outcome, or fails.
         keys += store.locks.write_locked_keys(b"", b"\xff")
         return PolledWrites(store.revision, tuple(dict.fromkeys(keys)))
-
-
-async def _wait(event: asyncio.Event, timeout_s: float | None) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()

@@ -149,6 +149,13 @@ def test_watcher_that_never_reads_gets_an_error(
     assert (last.kind, json.loads(last.data)["error"]) == ("problem", "WatcherTooSlow")
 
 
+def test_browser_can_retry_at_the_limit(server: quorate.Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "MAX_CONNECTION_SHARE", 0)
+    with open_stream(server, "/note/a") as stream:
+        assert stream.status == 200
+        assert b"TooManyWatches" in stream.read()
+
+
 def test_break_and_close_free_the_watch(server: quorate.Server, shop: quorate.Objects) -> None:
     for _ in shop.watch(Note, "idle"):
         server.advance_time(3_600)  # An open watch must not count as unfinished work.

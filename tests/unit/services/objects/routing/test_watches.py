@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from types import new_class
 from typing import Any
 
 import pytest
 
 import quorate
 from quorate.lab.simulation.harness.cluster import client_host, node_host
+from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
@@ -20,7 +22,7 @@ from quorate.services.objects.store.commands import Commit, object_key
 from quorate.services.objects.store.locks import locks_of
 from quorate.services.objects.store.recent_writes import MAX_RECENT_WRITES, RecentWrites
 from quorate.services.settings import ClientLimits
-from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
+from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, roll
 
 
 class WatchedCluster(Cluster):
@@ -49,7 +51,7 @@ class WatchedCluster(Cluster):
                 try:
                     async for cell in objects.watch(Cell, target.key):
                         seen.append(cell.count())  # noqa: PERF401
-                except quorate.Unavailable as error:
+                except (quorate.Unavailable, quorate.InvalidCommand) as error:
                     seen.append(str(error))
 
         self._tasks.append(self.simulation.start(self._clients[client], follow(), "watch"))
@@ -146,6 +148,47 @@ def test_one_client_cannot_take_all_watches() -> None:
     cluster.add(0, APPLES, 1)
     cluster.wait_until(lambda: "too many watches" in str(greedy[-1]))
     assert [*greedy[:-1], seen] == 15 * [[0, 1]]
+
+
+def test_watches_see_a_transaction_across_idle_shards() -> None:
+    cluster = WatchedCluster(node_count=4)
+    cluster.reshard(2, 3)
+    source, target = min("abcdefgh", key=key_slot), max("abcdefgh", key=key_slot)
+    cluster.add(0, ObjectName("cell", source), 5)
+    cluster.sleep(10)
+    seen = [cluster.watch(node, target=ObjectName("cell", key)) for node in range(4) for key in (source, target)]
+    cluster.sleep(5)
+    cluster.move(0, source, target, 2)
+    cluster.wait_until(lambda: seen == 4 * [[5, 3], [0, 2]], 1)
+
+
+def test_watch_ends_when_new_code_forbids_reads() -> None:
+    cluster = WatchedCluster(served=[roll])  # Node 0 keeps this code, so it uses node 1's rules for cells.
+
+    def roll_out(cell: type) -> None:
+        cluster.code = UserCode([roll, cell])
+        cluster.nodes.kill(1)
+        cluster.boot(1)
+        cluster.sleep(4)
+
+    roll_out(Cell)
+    seen = cluster.watch(0)
+    cluster.add(1, APPLES, 1)
+    cluster.wait_until(lambda: seen == [0, 1])
+    cluster.sleep(1)
+    roll_out(new_class("Cell", (Cell,), {"allow_read": False}))
+    assert "does not allow" in str(cluster.watch(0))
+    cluster.add(1, APPLES, 1)
+    cluster.wait_until(lambda: len(seen) > 2)
+    assert "does not allow" in str(seen[2])
+
+
+def test_new_watchers_do_not_pause_an_idle_object(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "PAUSE_PER_WATCHER_S", 0.02)
+    cluster = WatchedCluster(node_count=1)
+    seen = [cluster.watch(0) for _ in range(15)]
+    cluster.add(0, APPLES, 1)
+    cluster.wait_until(lambda: seen == 15 * [[0, 1]], 0.15)
 
 
 def test_recording_stops_when_nothing_reads_it() -> None:
