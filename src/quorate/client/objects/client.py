@@ -856,7 +856,8 @@ def _encode_query(where: Mapping[str, Any], order_by: str | None, prefix: str, l
     """Return the query string for the first page of a listing. Raises `InvalidCommand`."""
     if limit is not None and limit < 0:
         raise InvalidCommand(f"limit={limit}: must not be negative")
-    paging = {"order_by": order_by, "prefix": prefix, "limit": limit and min(limit, 100)}
+    # An object whose sort field keeps changing could move beyond every page that has room for only one.
+    paging = {"order_by": order_by, "prefix": prefix, "limit": limit and min(max(limit, 2), 100)}
     parameters = [(name, value) for name, value in paging.items() if value]
     for field, condition in where.items():
         for operator, operand in (condition if isinstance(condition, Mapping) else {"eq": condition}).items():

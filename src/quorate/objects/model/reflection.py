@@ -206,6 +206,7 @@ class ObjectType(Generic[O]):
         self.cls = cls
         self.name = to_url_name(cls.__name__)
         self.version = cls._quorate_version
+        self.has_upgrade = any("upgrade" in vars(base) for base in cls.__mro__ if base is not public_base(cls))
         self.disabled = cls._quorate_disabled
         self.is_eventual = cls._quorate_is_eventual
         if "__init__" in vars(cls):
@@ -274,7 +275,7 @@ class ObjectType(Generic[O]):
                 f"{name}.{field} cannot have an index: its type must be one of str, int, float, Decimal, bool, date, "
                 "datetime and UUID, or an enum of one, and may allow None; copy the value to query into such a field"
             )
-        return Index(f"{field} {kind} {self.version}", kind)
+        return Index(f"{field} {kind} {self.version if self.has_upgrade else 1}", kind)
 
     def private_method(self, name: str) -> RemoteFunction:
         """Return a method whose name begins with `_`. Only tasks may call it.

@@ -27,7 +27,6 @@ from quorate.common.serialization.layout_builder import (
 )
 from quorate.objects.model.base import ObjectBase, receiver_count
 from quorate.objects.model.deferred_calls import build_path
-from quorate.objects.model.object import Object
 from quorate.objects.model.pydantic_json import encode_finite, encode_input, has_hidden_values
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, function_type_hints, object_type_of
 from quorate.objects.protocol.indexes import Index
@@ -106,7 +105,7 @@ def describe_code(
         name: StateSchema(
             describe_state(object_type).layout,
             0 if object_type.is_eventual else object_type.version,
-            any("upgrade" in vars(base) for base in object_type.cls.__mro__ if base is not Object),
+            object_type.has_upgrade,
             object_type.indexes,
         )
         for name, object_type in object_types.items()

@@ -59,7 +59,7 @@ class Index(msgspec.Struct, frozen=True, gc=False):
     """The index of one field."""
 
     id: str
-    """Changes with the kind and with the class version, because `upgrade` may change the values."""
+    """The field, the kind and the version to which `upgrade` converts the values. That is 1 without an `upgrade`."""
     kind: ValueKind
 
     def encode(self, value: Any) -> bytes:
@@ -123,6 +123,11 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 return None
         head = self.type_name.encode() if self.order is None else entries[self.order.index_id]
         return head + b"\0" + key if key.startswith(self.key_prefix) else None
+
+
+def upgraded_version(index_id: str) -> int:
+    """Return the class version below which an object's value in this index is a result of `upgrade`."""
+    return int(index_id.rpartition(" ")[2])
 
 
 def key_at(position: bytes) -> bytes:

@@ -130,3 +130,36 @@ def test_migration_rebuilds_the_index_and_can_still_be_rolled_back() -> None:
     assert cluster.query("size=107") == [1]
     cluster.deploy(INDEXED, 0, 1, 2)
     assert cluster.query("size=7") == [1]
+
+
+def test_corrected_upgrade_corrects_the_index() -> None:
+    cluster = Boxes(INDEXED, 3)
+    cluster.deploy(MIGRATED, 0, 1, 2)
+    cluster.deploy(MIGRATED.replace("100", "200"), 0, 1, 2)
+    assert cluster.query("size=207") == [1]
+    row = cluster.shard(0).store.objects.get(b"box\x0001")
+    cluster.deploy(MIGRATED.replace("100", "200"), cluster.leader)
+    assert cluster.shard(0).store.objects.get(b"box\x0001") == row
+
+
+def test_new_version_without_an_upgrade_keeps_its_indexes() -> None:
+    cluster = Boxes(INDEXED, 3)
+    cluster.deploy(INDEXED.replace("Object", "Object, version=2").replace("size: int", "size: float | None"), 0, 1)
+    cluster.run(0, cluster.put("12", 12))
+    assert cluster.query("size=7") == cluster.query("size=7", node=2) == [1, 12]
+
+
+@pytest.mark.parametrize(("order", "n"), [("size", 3), ("-size", 0)])
+def test_object_that_moves_beyond_its_page_keeps_the_order(monkeypatch: pytest.MonkeyPatch, order: str, n: int) -> None:
+    cluster = Boxes(INDEXED, 3)
+    list_keys = cluster.frontend(0).lister.list
+
+    async def list_then_change(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        page = await list_keys(*arguments)
+        await cluster.put(page.keys[0], n)
+        assert await cluster.shard(0).read_index()
+        return page
+
+    monkeypatch.setattr(cluster.frontend(0).lister, "list", list_then_change)
+    assert cluster.query(f"order_by={order}&limit=1") == [2, 1, 0]

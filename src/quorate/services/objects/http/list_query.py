@@ -123,12 +123,21 @@ class ListQuery:
         count = min(len(states), bisect_left(sizes, MAX_PAGE_JSON_BYTES) + 1)
         # Objects may have been deleted or changed since their keys were listed.
         found = [(key, state) for key, state in zip(page.keys, states[:count], strict=False) if state.revision]
-        if self._indexes:
-            matches = {position: (key, state) for key, state in found if (position := self._locate(key, state.value))}
-            found = [matches[position] for position in sorted(matches, reverse=self.selection.is_descending)]
-        objects = [{"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)} for key, state in found]
         has_more = page.has_more or count < len(page.keys)
+        if self._indexes:
+            assert isinstance(page, KeyPage)
+            matches = {position: (key, state) for key, state in found if (position := self._locate(key, state.value))}
+            last = _last_position(page, count) if has_more else b""
+            positions = sorted(matches, reverse=self.selection.is_descending)
+            found = [matches[position] for position in positions if self._is_on_page(position, last)]
+        objects = [{"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)} for key, state in found]
         return msgspec.json.encode({"objects": objects, "next": self._next_path(page, count) if has_more else None})
+
+    def _is_on_page(self, position: bytes, last: bytes) -> bool:
+        """Return whether a position follows the previous page, and does not follow `last`, if that is given."""
+        if self.selection.is_descending:
+            return position >= last and (not self.after_position or position < self.after_position)
+        return position > self.after_position and (not last or position <= last)
 
     def _locate(self, key: str, state: bytes) -> bytes | None:
         """Return the position of an object with this JSON, or None if it does not match."""
@@ -143,12 +152,17 @@ class ListQuery:
     def _next_path(self, page: KeyPage | EventualPage, count: int) -> str:
         after: str | bytes
         if isinstance(page, KeyPage):
-            position = page.positions[count - 1] if count < len(page.keys) else page.last_position
+            position = _last_position(page, count)
             after = key_at(position) if self.selection.order is None else urlsafe_b64encode(position)
         else:
             after = page.keys[count - 1]
         parameters = {name: text for name, text in self.parameters.items() if name not in ("after", "limit")}
         return f"/{self.type_name}?" + urlencode({**parameters, "after": after, "limit": self.limit}, quote_via=quote)
+
+
+def _last_position(page: KeyPage, count: int) -> bytes:
+    """Return the position after which the next page starts, if this one returns its first `count` keys."""
+    return page.positions[count - 1] if count < len(page.keys) else page.last_position
 
 
 def _value_range(index: Index, operator: str, text: str) -> tuple[bytes, bytes]:

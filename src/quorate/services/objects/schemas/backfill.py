@@ -3,6 +3,9 @@
 The leader starts once every member runs the same schema and the store rejects commits that lack its entries. It keeps
 no record of its progress, because the sizes of the indexes show whether work is left. A backfill replaces only the
 entries of a state. The fields stay in their stored version, so that it does not prevent a rollback.
+
+The entries of an object of an older version are results of `upgrade`, whose code can change without a new schema. Each
+new leader therefore computes them once more, and rewrites those that differ.
 """
 
 from __future__ import annotations
@@ -15,7 +18,13 @@ from typing import Final, Protocol
 import msgspec
 
 from quorate.common.runtime.scheduler import Priority, Scheduler
-from quorate.objects.protocol.indexes import READ_ENTRIES, decode_entries, encoded_entries, with_entries
+from quorate.objects.protocol.indexes import (
+    READ_ENTRIES,
+    decode_entries,
+    encoded_entries,
+    upgraded_version,
+    with_entries,
+)
 from quorate.objects.protocol.messages import BatchResult
 from quorate.services.api import RejectReason
 from quorate.services.common.table import CHUNK_BYTES, Row
@@ -65,9 +74,13 @@ class IndexBackfill:
         self._scheduler: Final = scheduler
         self._is_leader: Final = is_leader
         self._tasks: Final = BackgroundTasks()
+        self._unchecked: Final[dict[str, set[bytes]]] = {}
+        """For each class that this leader has passed over, the objects whose entries it has yet to check."""
         self.is_active = False
 
     def tick(self) -> None:
+        if self._unchecked and not self._is_leader():
+            self._unchecked.clear()
         if not self.is_active and self._outdated_classes():
             self.is_active = True
             self._tasks.spawn(self._run())
@@ -86,7 +99,8 @@ class IndexBackfill:
             return []
         stored = {(type_name.decode(), index_id) for type_name, index_id in store.indexes.positions}
         incomplete = [index for index in required if store.indexes.count_missing(store.objects, *index)]
-        return sorted({type_name for type_name, _ in (*incomplete, *stored.difference(required))})
+        upgraded = [each for each in required if upgraded_version(each[1]) > 1 and self._unchecked.get(each[0], True)]
+        return sorted({type_name for type_name, _ in (*incomplete, *upgraded, *stored.difference(required))})
 
     async def _run(self) -> None:
         delay_s = RETRY_DELAY_S
@@ -99,34 +113,45 @@ class IndexBackfill:
 
     async def _rewrite_class(self, type_name: str) -> None:
         store, start, end = self._shard.store, f"{type_name}\0".encode(), f"{type_name}\1".encode()
-        while self._may_run() and (keys := store.objects.keys(start, end, BATCH_ROWS)):
+        unchecked, remaining = self._unchecked.get(type_name), set[bytes]()
+        while keys := store.objects.keys(start, end, BATCH_ROWS):
+            if not self._may_run():
+                return
             index_ids = {index_id for name, index_id in store.fence.indexes if name == type_name}
+            version = max(map(upgraded_version, index_ids), default=1)
             rows: dict[bytes, Row] = {}
             size_bytes = 0
             for key in keys:
                 start, row = key + b"\0", store.objects.get(key)
                 assert row is not None
                 is_outdated = decode_entries(encoded_entries(row[1])).keys() != index_ids
-                if is_outdated and store.ownership.owns(object_slot(key)) and not store.locks.is_locked(key):
-                    rows[key] = row
-                    size_bytes += len(row[1])
-                    if size_bytes >= CHUNK_BYTES:
-                        break
-            if rows and not await self._rewrite(rows):
+                if not is_outdated and (version == 1 or (unchecked is not None and key not in unchecked)):
+                    continue
+                if is_outdated or _stored_version(row[1]) < version:
+                    remaining.add(key)
+                    if store.ownership.owns(object_slot(key)) and not store.locks.is_locked(key):
+                        rows[key] = row
+                size_bytes += len(row[1])
+                if size_bytes >= CHUNK_BYTES:
+                    break
+            if (finished := await self._rewrite(rows)) is None:
                 _log.warning("shard %d cannot index %s, because the storage quota is reached", store.shard, type_name)
                 return
+            remaining -= finished
             await self._scheduler.turn(Priority.BACKGROUND, self)
+        self._unchecked[type_name] = remaining
 
-    async def _rewrite(self, rows: dict[bytes, Row]) -> bool:
-        """Try to commit new entries for these objects. Return False if the quota does not allow that."""
+    async def _rewrite(self, rows: dict[bytes, Row]) -> set[bytes] | None:
+        """Try to commit new entries. Return the objects whose entries are now correct, or None if the quota is full."""
         states = await asyncio.gather(*[self._with_new_entries(key, row) for key, row in rows.items()])
-        writes = tuple([(key, state) for key, state in zip(rows, states, strict=True) if state is not None])
+        loaded = {key: state for key, state in zip(rows, states, strict=True) if state is not None}
+        writes = tuple([(key, state) for key, state in loaded.items() if state != rows[key][1]])
         commit = Commit(tuple([(key, rows[key][0]) for key, _ in writes]), writes)
         if self._shard.quota.rejects(commit):
-            return False
+            return None
         if writes and self._may_run():
             await self._shard.submit(msgspec.msgpack.encode(commit), None, len(writes), commit)
-        return True
+        return {key for key, state in loaded.items() if (row := self._shard.store.objects.get(key)) and row[1] == state}
 
     async def _with_new_entries(self, key: bytes, row: Row) -> bytes | None:
         """Return the state to store, or None if the worker could not load the object. The worker logs the reason."""
@@ -138,3 +163,8 @@ class IndexBackfill:
         if result is None or result.problem is not None or result.results[0].problem is not None:
             return None
         return with_entries(row[1], result.results[0].value)
+
+
+def _stored_version(state: bytes) -> int:
+    """Return the version of the class that wrote a state."""
+    return msgspec.msgpack.decode(msgspec.msgpack.decode(state, type=list[msgspec.Raw])[1], type=int)
