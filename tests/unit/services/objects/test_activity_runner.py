@@ -132,6 +132,17 @@ def test_lease_of_a_dead_node_expires_although_its_clock_was_ahead() -> None:
     cluster.wait_until(lambda: len(cluster.attempts) == 2, 15)
 
 
+def test_attempt_that_a_restore_interrupts_counts() -> None:
+    cluster = JobCluster(node_count=1)
+    cluster.call("start", takes_s=1_000)
+    cluster.wait_until(lambda: cluster.attempts)
+    cluster.deploy(0, SOURCE)
+    cluster.shard(0).store.prepare_restore(0)
+    assert cluster.run(0, cluster.frontend(0).enable_outbound())
+    cluster.wait_until(lambda: len(cluster.attempts) == 2)
+    assert [(task.attempts, task.outcome_unknown) for task in cluster.tasks()] == [(1, True)]
+
+
 def test_backlog_of_one_shard_does_not_starve_another() -> None:
     cluster = JobCluster(node_count=1)
     cluster.reshard(2)

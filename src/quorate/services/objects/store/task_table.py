@@ -27,6 +27,11 @@ from quorate.services.objects.store.task_index import (
     task_slot,
 )
 
+_LOST_ATTEMPT_ID: Final = -1
+"""Marks an attempt that a restore or recovery has interrupted, so that it counts when its lease expires. Its runner
+must not report a failure, because it knows nothing of later attempts in the lost history.
+"""
+
 
 class TaskTable:
     """The tasks of one shard. Its length counts all rows, including dead letters, markers and cancelled tasks."""
@@ -124,7 +129,8 @@ class TaskTable:
     def mark_possibly_started(self, key: bytes, revision: int) -> None:
         """Record that the history which a restore or recovery has lost may have run this task's side effects."""
         if (task := self.find(key)) is not None and queue_of(task.spec) != CALL_QUEUE:
-            self.update(key, msgspec.structs.replace(task, attempt_id=0, outcome_unknown=True), revision)
+            attempt_id = _LOST_ATTEMPT_ID if task.attempt_id else 0
+            self.update(key, msgspec.structs.replace(task, attempt_id=attempt_id, outcome_unknown=True), revision)
 
     def cancel_owned(self, owner: bytes, revision: int, limit: int) -> int:
         """Cancel or orphan the tasks of an object deleted at `revision`. Change up to `limit`, and return how many."""

@@ -203,7 +203,7 @@ class TaskScheduler:
                 continue
             lease = key, tasks.revision_of(key)
             end_ms = self._lease_ends_ms[lease] = previous.get(lease, now_ms + LEASE_MS)
-            if now_ms >= end_ms and self._activities.is_ready():
+            if now_ms >= end_ms and self._activities.is_ready() and not self._store.outbound_paused:
                 self._running[key] = queue_of(task.spec)
                 self._start_task(key, task)
 
