@@ -95,7 +95,7 @@ class WorkflowHistory:
         self._count(record, state)
         if key in self._over_limit:
             yield "activity limits", "an attempt started above the concurrency limit"
-        yield from _check_unknown_outcomes(record, state)
+        yield from _check_unknown_outcomes(record, state, has_lost_data)
         if not has_lost_data:
             yield from _check_results(record, state)
             yield from _check_deletion(record, state)
@@ -114,11 +114,15 @@ class WorkflowHistory:
         coverage["workflows recreated"] += bool(state.log_after_deletion)
 
 
-def _check_unknown_outcomes(record: WorkflowRecord, state: FinalState) -> Iterator[tuple[str, str]]:
+def _check_unknown_outcomes(
+    record: WorkflowRecord, state: FinalState, has_lost_data: bool
+) -> Iterator[tuple[str, str]]:
     """Check that each failure that is reported as certain has a task without any effect, even in a lost history."""
     failures = [event for event in state.runs() if event.kind == FAILURE]
     certain_count = sum(not failure.outcome_unknown for failure in failures)
     if record.plan.kind in ("activity", "post"):
+        if has_lost_data:
+            certain_count = min(certain_count, 1)  # A partly lost deletion leaves the same failure in both logs.
         effective = {attempt.idempotency_key for attempt in record.attempts if attempt.has_effect}
         if certain_count > len({attempt.idempotency_key for attempt in record.attempts} - effective):
             yield "unknown outcomes", "a failure is reported as certain, but an attempt had an effect"
