@@ -381,7 +381,12 @@ def test_openapi_has_every_method_with_its_parameters() -> None:
 
     api: dict[str, Any] = msgspec.json.decode(UserCode([Basket, check_out]).catalogue.openapi)
     assert [*api["paths"]][:4] == ["/basket", "/basket/{key}", "/basket/{key}/put", "/check_out"]
-    assert [parameter["name"] for parameter in api["paths"]["/basket"]["get"]["parameters"]] == ["after", "limit"]
+    assert [parameter["name"] for parameter in api["paths"]["/basket"]["get"]["parameters"]] == [
+        "after",
+        "limit",
+        "prefix",
+        "order_by",
+    ]
     put = api["paths"]["/basket/{key}/put"]["post"]
     assert put["description"] == "Add a line and return the number of lines."
     assert put["responses"]["200"]["content"]["application/json"]["schema"] == {"type": "integer"}

@@ -40,7 +40,7 @@ class TaskInfo(msgspec.Struct, frozen=True):
     failed_at: datetime | None
     """The time of the latest failed attempt."""
     is_running: bool = False
-    """Whether an attempt of an activity or HTTP request has started. `due_at` is then the end of its lease."""
+    """Whether an attempt of an activity or HTTP request has started."""
     outcome_unknown: bool = False
     """Whether a failed attempt may have taken effect. See `TaskFailure.outcome_unknown`."""
     cron: str | None = None

@@ -396,13 +396,13 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
 
 
 def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
-    urls = [f"https://{host}.example/" for host in range(32) for _ in range(MAX_POSTS_PER_HOST)]
+    urls = [f"https://{host}.example/" for host in range(40) for _ in range(MAX_POSTS_PER_HOST)]
     cluster.statuses = [None] * len(urls)
     later = [{"at_ms": 0, "url": url, "body": {}} for url in [*urls, "https://0.EXAMPLE?same=host"]]
     arguments = json.dumps({"n": 1, "later": later}).encode()
     assert cluster.run(0, cluster.frontend(0).call(APPLES, "add", arguments)).problem is None
     cluster.sleep(2)
-    assert len(cluster.requests) == len(urls)
+    assert {request.url for request in cluster.requests} == {*urls}
 
 
 def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:

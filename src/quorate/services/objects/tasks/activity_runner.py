@@ -63,6 +63,8 @@ MAX_RETRY_DELAY_S: Final = 1.0
 MAX_POSTS_PER_HOST: Final = 8
 MAX_POSTS: Final = 256
 """The maximum number of a node's requests in flight, to one host and in total. Each needs two threads and sockets."""
+RESERVED_POSTS: Final = 64
+"""The part of `MAX_POSTS` that only a host's first request may use, so that hosts with backlogs starve no other."""
 POST_OPTIONS: Final = ActivityOptions(MAX_ATTEMPTS, POST_TIMEOUT_S, MAX_POSTS_PER_HOST)
 MAX_OFFERS: Final = 16
 """The number of tasks of an unknown activity that a shard offers to other nodes at a time."""
@@ -127,7 +129,10 @@ class ActivityRunner:
     def capacity(self, queue: str) -> int:
         """Return how many more attempts of a queue may start."""
         capacity = self.concurrency(queue) - self._running_counts[queue]
-        return capacity if activity_name(queue) else min(capacity, MAX_POSTS - self._post_count)
+        if activity_name(queue):
+            return capacity
+        may_use_reserve = queue not in self._running_counts and self._post_count < MAX_POSTS
+        return min(capacity, max(MAX_POSTS - RESERVED_POSTS - self._post_count, int(may_use_reserve)))
 
     def wait_for_capacity(self, queue: str, callback: Callable[[str], None]) -> None:
         """Call `callback` with the queue once, when an attempt of it has ended and earlier waiters had their turn."""
