@@ -114,6 +114,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.objects.routing.leader_forwarder",
             "quorate.services.objects.routing.locator",
             "quorate.services.objects.routing.reads",
+            "quorate.services.objects.store.indexes",
             "quorate.services.objects.store.locks",
             "quorate.services.objects.transactions.attempt",
             "quorate.services.objects.transactions.prefetch",

@@ -402,7 +402,8 @@ def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
     arguments = json.dumps({"n": 1, "later": later}).encode()
     assert cluster.run(0, cluster.frontend(0).call(APPLES, "add", arguments)).problem is None
     cluster.sleep(2)
-    assert {request.url for request in cluster.requests} == {*urls}
+    hosts = [request.url.partition(".")[0] for request in cluster.requests]
+    assert len({*hosts}) == 40 and hosts.count("https://0") == MAX_POSTS_PER_HOST
 
 
 def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
