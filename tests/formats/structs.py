@@ -518,6 +518,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         ],
         groups=[11],
     ),
+    cluster_commands.JoinDataNode(node=1, incarnation="s2", address="s3", admin="s4"),
     cluster_commands.Add(expected_version=1, node=2, address="s3", replaces=4, auto_promote=True),
     cluster_commands.Promote(expected_version=1, node=2),
     cluster_commands.Remove(expected_version=1, node=2),

@@ -40,7 +40,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, quorum
 from quorate.node.data_dir import DataDirectory
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.port_check import listener_problems
-from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.node.membership.peer_admission import PeerAdmission, describe_role_mismatch
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.decode_check import check_log, decoding
 from quorate.node.replication.driver import Driver
@@ -204,6 +204,7 @@ class GroupManager:
             admission.addresses,
             admission.known_members,
             admission.known_voters,
+            admission.known_data_nodes,
             admission.known_incarnations,
             admission.is_leaving,
             admission.exclusion_reason,
@@ -235,6 +236,7 @@ class GroupManager:
             self._topology = topology_of(self._node.members)  # Disaster recovery leaves only a snapshot.
         if self._topology is not None:
             self._admission.lost_incarnations |= self._topology.lost_incarnations
+        self._check_role()
         records = self._records_at_startup()
         if self._find_service is None and records:
             self._check_fixed_services(records)
@@ -293,11 +295,20 @@ class GroupManager:
             known = [latest.directory.groups[group] for group in unsaved if group in latest.directory.groups]
             records = [*self._saved.values(), *(record for record in known if record.replica_id(self._node_id) == 0)]
             return sorted(records, key=lambda record: record.group)
+        if self._node.config.is_data_node:
+            return []
         if not (self._admission.local_identity().has_fixed_services or data_dir.identity.founders or unsaved):
             return []  # This node has just joined, and its configuration may list any services.
         seeds = [record for record in self.seed_records if record.group != CLUSTER_GROUP]
         data_dir.check_services(latest, {record.group: record.service for record in seeds})
         return seeds
+
+    def _check_role(self) -> None:
+        """Raise `IdentityMismatchError` if the configuration has another role than this data directory joined with."""
+        member = self._data_dir.latest_members(self._node.members).member(self._node_id)
+        is_current = member is not None and member.incarnation == self._data_dir.identity.incarnation
+        if member is not None and is_current and member.is_data_node != self._node.config.is_data_node:
+            raise IdentityMismatchError(describe_role_mismatch(member))
 
     def _check_fixed_services(self, records: Sequence[GroupRecord]) -> None:
         """Raise `IdentityMismatchError` if an embedded node was given the data directory of another application."""
@@ -464,6 +475,8 @@ class GroupManager:
                     await self._create_or_update(record, shards.get(record.group, FIRST_SHARD))
 
     def _is_placed_here(self, record: GroupRecord) -> bool:
+        if record.replica_set is None:
+            return not self._node.config.is_data_node
         return record.replica_id(self._node_id) is not None
 
     def _is_obsolete(self, group_id: int, directory: GroupDirectory) -> bool:

@@ -95,6 +95,8 @@ class StatusReporter:
         groups = tuple(_with_router_stats(group.describe(), routers) for group in node.groups())
         pending_groups = {str(group): version for group, version in store.pending_groups().items()}
         services = directory.filter_services(SERVICES) or config.services
+        if config.is_data_node:
+            services = config.services
         protections = listener_protections(dataclasses.replace(config, services=services))
         return NodeStatus(
             version=__version__,

@@ -32,7 +32,7 @@ from quorate.errors import (
 )
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.config import (
-    MAX_MEMBERS,
+    MAX_CORE_NODES,
     LimitsConfig,
     ListenConfig,
     NodeConfig,
@@ -646,8 +646,8 @@ class _AsyncNotifier:
 
 def _parse_members(node: int, members: Mapping[int, str]) -> Mapping[int, Address]:
     """Parse and validate the members' addresses. Raises `CannotStart`."""
-    if not 1 <= len(members) <= MAX_MEMBERS:
-        raise CannotStart(f"members has {len(members)} nodes: it must have 1 to {MAX_MEMBERS}")
+    if not 1 <= len(members) <= MAX_CORE_NODES:
+        raise CannotStart(f"members has {len(members)} nodes: it must have 1 to {MAX_CORE_NODES}")
     if node not in members:
         raise CannotStart(f"node {node} is not in members, which lists {', '.join(map(str, sorted(members)))}")
     addresses = {member: _parse_setting_address(f"members[{member}]", text) for member, text in members.items()}

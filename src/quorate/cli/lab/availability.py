@@ -34,7 +34,7 @@ from quorate.lab.textbook.availability import (
     textbook_unavailability,
     unavailability,
 )
-from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.config import MAX_CORE_NODES
 from quorate.node.config.protocols import PROTOCOL_NAMES
 
 if TYPE_CHECKING:
@@ -305,8 +305,8 @@ def availability(
         decisions = build_rows(graph.size, coordinator, flexible_sizes)
     except AvailabilityError as error:
         raise click.UsageError(str(error)) from error
-    if states is not None and graph.size > MAX_MEMBERS:
-        raise click.UsageError(f"--simulate supports at most {MAX_MEMBERS} nodes, not {graph.size}")
+    if states is not None and graph.size > MAX_CORE_NODES:
+        raise click.UsageError(f"--simulate supports at most {MAX_CORE_NODES} nodes, not {graph.size}")
     if plot_file is not None:
         check_plot_file(plot_file)
     columns = compute_columns(graph, decisions, coordinator)

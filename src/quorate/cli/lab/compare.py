@@ -11,7 +11,7 @@ import click
 from quorate.cli.common.errors import CliError, CommandInterruptedError
 from quorate.cli.common.plots import require_matplotlib
 from quorate.cli.common.progress import ProgressDisplay
-from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.config import MAX_CORE_NODES
 from quorate.node.config.protocols import quorum_sizes
 
 PROFILE_NAMES = ("rack", "zones", "continents", "slow-node", "lossy")
@@ -95,7 +95,7 @@ class ProtocolChoice(StringChoice):
 )
 @click.option(
     "--nodes",
-    type=click.IntRange(MIN_NODES, MAX_MEMBERS),
+    type=click.IntRange(MIN_NODES, MAX_CORE_NODES),
     default=5,
     show_default=True,
     metavar="N",

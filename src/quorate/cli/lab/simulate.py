@@ -55,7 +55,7 @@ from quorate.lab.simulation.runtime.plan import (
     service_names,
     write_plan,
 )
-from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.config import MAX_CORE_NODES
 from quorate.node.config.protocols import PROTOCOL_NAMES
 
 EXIT_WRITE_FAILED = 2
@@ -209,7 +209,7 @@ class CountRange(click.ParamType[range]):
 )
 @click.option(
     "--nodes",
-    type=CountRange(MAX_MEMBERS),
+    type=CountRange(MAX_CORE_NODES),
     default="3",
     show_default=True,
     metavar="N",

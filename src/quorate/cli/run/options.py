@@ -9,7 +9,7 @@ import click
 from click.decorators import FC
 
 from quorate.cli.common.ports import BasePorts
-from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.config import MAX_CORE_NODES
 
 DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
@@ -17,7 +17,7 @@ ADMIN_PORT_OFFSET = 2000
 
 nodes_option = click.option(
     "--nodes",
-    type=click.IntRange(1, MAX_MEMBERS),
+    type=click.IntRange(1, MAX_CORE_NODES),
     metavar="N",
     help=f"Number of nodes.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
 )

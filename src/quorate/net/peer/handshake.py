@@ -77,6 +77,7 @@ class LocalIdentity:
     cluster_id: str = ""
     founders: Mapping[int, str] = field(default_factory=dict)
     joining: bool = False
+    is_data_node: bool = False
     configured_founders: Sequence[int] = ()
     listeners: Mapping[str, str] = field(default_factory=dict)
     services: tuple[str, ...] = ()

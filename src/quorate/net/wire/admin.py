@@ -37,6 +37,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     """Identifies the member's data directory. Empty if the member has never joined."""
     replaces: int | None = None
     """The member that this one will replace as a voter. The other member leaves in the same step."""
+    data_node: bool = False
+    """Whether the member hosts only shards. It votes in those, but `voter` is false."""
 
 
 class MembershipStatus(msgspec.Struct, frozen=True):

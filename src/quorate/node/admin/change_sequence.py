@@ -170,7 +170,7 @@ class ChangeSequence:
 
 
 def _roles(store: ClusterStore) -> dict[int, bool]:
-    return {node: member.voter for node, member in store.members.items()}
+    return {node: member.voter for node, member in store.core_members.items()}
 
 
 async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:

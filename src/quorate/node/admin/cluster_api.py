@@ -67,7 +67,7 @@ class ClusterApi:
                 dict(member.client_addresses).get(self._service, ""),
                 uses_peer_tls=self._node.handshake.tls is not None,
             )
-            for member in self._node.members.members.values()
+            for member in self._node.members.core_members.values()
         ]
 
     def membership(self) -> Membership:

@@ -85,7 +85,10 @@ def _not_ready_reasons(status: NodeStatus) -> list[str]:
     reasons = _node_reasons(status) + _schema_reasons(status)
     sharded = {router.service: router for router in status.routers if router.map_version}
     if [group.service for group in status.groups] == [CLUSTER_SERVICE] and not sharded:
-        reasons.append("no service runs on this node: it has just joined, or none is enabled")
+        if any(member.node == status.node and member.data_node for member in status.members):
+            reasons.append("this data node has just joined, or the cluster is not sharded: see `quorate shard reshard`")
+        else:
+            reasons.append("no service runs on this node: it has just joined, or none is enabled")
     # A load balancer must keep using the other services. `health` reports those that cannot be served.
     ignored = {CLUSTER_SERVICE, *status.service_problems}
     for service, router in sharded.items():

@@ -255,6 +255,10 @@ class AdminOperations:
             return _rejection_response(f"this node has no service {request.service!r}; available services: {available}")
         if request.node is not None:
             groups = [group for group in groups if group.has_replica_on(request.node)]
+            if request.node in node.members.data_nodes:
+                groups = [group for group in groups if group.replica_set is not None]
+                if not groups:
+                    return _rejection_response(f"node {request.node} is a data node: it can lead only its own shards")
             if not groups:
                 return _rejection_response(f"node {request.node} holds no replica of {request.service}")
             if request.forward and not all(group.is_ready_leader() for group in groups):
@@ -279,7 +283,8 @@ class AdminOperations:
         lines = list(verdict.lines)
         if problem is None and not request.dry_run:
             for group in led_groups:
-                successor = target if group.has_replica_on(target) else node.peer_status.best_successor(group)
+                can_lead = group.has_replica_on(target) and (group.replica_set or target not in node.members.data_nodes)
+                successor = target if can_lead else node.peer_status.best_successor(group)
                 problem = problem or await node.leader_transfer.transfer(
                     group, "request", "a transfer was requested", successor
                 )

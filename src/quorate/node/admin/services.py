@@ -102,7 +102,11 @@ class ServiceOperations:
         for record in directory.groups.values() if directory.version else founding:
             records.setdefault(record.service, record)  # A sharded service is identified by its first group.
         names = dict.fromkeys([*SERVICES, *(name for name in records if records[name].group != CLUSTER_GROUP)])
-        return json_response(ServiceList(tuple(_describe(name, records.get(name), reports) for name in names)))
+        sharded = {directory.groups[group].service for group in directory.replica_sets()}
+        data_nodes = self._node.members.data_nodes
+        core_reports = {node: report for node, report in reports.items() if node not in data_nodes}
+        services = (_describe(name, records.get(name), reports if name in sharded else core_reports) for name in names)
+        return json_response(ServiceList(tuple(services)))
 
     async def _enable(self, request: _EnableRequest) -> str | None:
         name = request.service
@@ -161,7 +165,7 @@ class ServiceOperations:
             if loop.time() >= deadline_s:
                 raise _RejectedError("the cluster group has no leader with a quorum")
             await asyncio.sleep(0.05)
-        while not all(map(self._is_connected, node.members.members)) and loop.time() < deadline_s:  # noqa: ASYNC110
+        while not all(map(self._is_connected, node.members.core_members)) and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         # The directory appears shortly after the cluster has formed.
         deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
@@ -286,7 +290,10 @@ class ServiceOperations:
                 del self._waiting[member, query.query_id]
 
         store = self._node.members
-        members = sorted({*store.members, *(store.leaving if directory_version else ())})
+        # A service that is being enabled starts on the core nodes.
+        members = sorted(
+            store.core_members if check else {*store.members, *(store.leaving if directory_version else ())}
+        )
         return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
 
     async def on_message(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:

@@ -56,8 +56,10 @@ MAX_REVISION_BUMP = 10**15
 DEFAULT_REVISION_BUMP = 1_000_000_000
 """How far a restore advances revisions. etcd's recovery guide uses this value: a week of 1,500 writes per second."""
 
-MAX_MEMBERS = 9
-"""Every write waits for a majority, so a larger cluster would be slower and hardly safer."""
+MAX_CORE_NODES = 9
+"""Every write waits for a majority, so more voters would be slower and hardly safer."""
+MAX_MEMBERS = 100
+"""The limit for core nodes and data nodes together. Every pair of nodes is connected."""
 
 
 class ConfigError(Exception):
@@ -242,8 +244,8 @@ class NodeConfig:
     configuration file's directory.
     """
     members: Mapping[int, Address]
-    """The `[members]` section, which maps the ID of each node (at most 9) to the `host:port` at which its peers reach
-    it. It is used to bootstrap or join the cluster. To change the membership later, use `quorate member`.
+    """The `[members]` section, which maps the ID of each node to the `host:port` at which its peers reach it. It is
+    used to join a cluster, or to bootstrap one of at most 9 nodes. To change the members later, use `quorate member`.
     """
     listen: ListenConfig
     protocol: str | None = None
@@ -298,6 +300,14 @@ class NodeConfig:
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
     placement: PlacementConfig = PlacementConfig()
     backup: BackupConfig = field(default_factory=BackupConfig)
+    role: str = field(default="core", metadata={"pattern": "core|data", "expected": '"core" or "data"'})
+    """`core` or `data`. Up to 9 core nodes vote on the membership and host all services. A data node hosts only shards
+    of objects, and adds itself to the cluster of the other nodes in `members`. A member cannot change its role.
+    """
+
+    @property
+    def is_data_node(self) -> bool:
+        return self.role == "data"
 
     def display_name(self) -> str:
         return self.name or f"node-{self.node}"
@@ -509,6 +519,7 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
         f"cluster = {toml_value(config.cluster)}",
         f"node = {config.node}",
         *([f"name = {toml_value(config.name)}"] if config.name else []),
+        *([f"role = {toml_value(config.role)}"] if config.is_data_node else []),
         f"data = {toml_value(config.data)}",
         *([f"protocol = {toml_value(config.protocol)}"] if config.protocol is not None else []),
         f"services = {json.dumps(config.services)}",
@@ -625,8 +636,15 @@ class _NodeConfigReader(SettingsReader):
         hint = f"did you mean {suggestions[0]}?" if suggestions else f"valid settings are {', '.join(siblings)}"
         self.problems.append(f"{name}: no such setting; {hint}")
 
+    def _is_data_node(self) -> bool:
+        return self.tree.get("role") == "data"
+
     def _read_join(self) -> bool | None:
         join = self.tree.get("join")
+        if self._is_data_node():
+            if join is not None and join is not True:
+                self.report_invalid("join", join, "must be true or unset, because a data node cannot form a cluster")
+            return True
         if join is None or isinstance(join, bool):
             return join
         self.report_invalid("join", join, "must be true (join an existing cluster) or false (bootstrap a new one)")
@@ -660,8 +678,10 @@ class _NodeConfigReader(SettingsReader):
         section = self.read_section("members")
         if section is None:
             return {}
-        if not 1 <= len(section) <= MAX_MEMBERS:
-            allowed = f'list from 1 to {MAX_MEMBERS} nodes as `0 = "host:peer-port"`'
+        least = 2 if self._is_data_node() else 1
+        most = MAX_MEMBERS if self._is_data_node() or self.tree.get("join") else MAX_CORE_NODES
+        if not least <= len(section) <= most:
+            allowed = f'list from {least} to {most} nodes as `0 = "host:peer-port"`'
             self.problems.append(f"members has {len(section)} nodes: {allowed}")
         members: dict[int, Address] = {}
         for key, value in section.items():
@@ -699,10 +719,12 @@ class _NodeConfigReader(SettingsReader):
         if isinstance(value, str):
             value = value.split(",")
         try:
-            return parse_services(value)
+            services = parse_services(value)
         except ValueError as error:
             self.report_invalid("services", value, str(error))
             return None
+        # A data node may share the settings with which the core nodes formed the cluster.
+        return tuple(name for name, spec in SERVICES.items() if spec.is_sharded) if self._is_data_node() else services
 
     def _read_protocol(self, services: Collection[str], voter_count: int) -> str | None:
         """Read `protocol` in its canonical form. `voter_count` is the number of initial voters, or 0 if unknown."""
@@ -715,6 +737,11 @@ class _NodeConfigReader(SettingsReader):
             )
             return None
         try:
+            if self._is_data_node():
+                others = tuple(f"{name}=" for name in SERVICES if name not in services)
+                value = ",".join(part for part in value.split(",") if not part.strip().startswith(others))
+                if not value:
+                    return None
             protocols = parse_protocols(value, services)
             if voter_count:
                 check_quorums(protocols, voter_count)

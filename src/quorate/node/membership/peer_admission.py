@@ -21,7 +21,7 @@ import enum
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NoReturn
 
 from quorate.common.runtime import format_version
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
@@ -34,7 +34,8 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.config.security import LISTENERS
 from quorate.services.membership.addresses import normalize_address
-from quorate.services.membership.store import ClusterStore
+from quorate.services.membership.commands import InvalidChangeError, JoinDataNode, Member
+from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
 from quorate.storage.datadir.metadata import Identity, compute_cluster_id
 
 _log = logging.getLogger(__name__)
@@ -71,6 +72,7 @@ class JoinRequest:
     address: str
     admin: str
     received_ms: int
+    is_new_data_node: bool = False
 
 
 class PeerAdmission:
@@ -135,7 +137,7 @@ class PeerAdmission:
         self._exclusion = identity.exclusion
         if identity.cluster_id:
             self.state = JoinState.MEMBER
-        elif joining or config.join:
+        elif joining or config.join or config.is_data_node:
             self.state = JoinState.JOINING
         else:
             self.state = JoinState.FORMING
@@ -229,8 +231,12 @@ class PeerAdmission:
         return sorted({self.node, *store.members, *store.leaving} if store.version else {self.node, *self.addresses()})
 
     def known_voters(self) -> list[NodeId]:
-        """Return the voters of the target membership, as far as they are known without a quorum."""
-        return self._newest_store().voters
+        """Return the members whose replicas of shards vote, as far as they are known without a quorum."""
+        return self._newest_store().shard_voters
+
+    def known_data_nodes(self) -> set[NodeId]:
+        """Return the data nodes, as far as they are known without a quorum."""
+        return self._newest_store().data_nodes
 
     def known_incarnations(self) -> dict[NodeId, str]:
         """Return the incarnation of each current or leaving member that has joined, as far as it is known.
@@ -304,16 +310,19 @@ class PeerAdmission:
         config, store = self._config, self._store
         members = {**store.leaving, **store.members}
         addresses = {**self.addresses(), self.node: str(config.members[self.node])}
+        data_nodes = self.known_data_nodes().union([self.node] if config.is_data_node else [])
         descriptions = []
         for node, address in sorted(addresses.items()):
             member = members.get(node)
+            is_voter = member.voter if member is not None else node in config.members and not config.join
             descriptions.append(
                 MemberStatus(
                     node=node,
                     peer=address,
                     admin=self.admin_address(node),
                     connected=node in connected,
-                    voter=member.voter if member is not None else node in config.members and not config.join,
+                    voter=is_voter and node not in data_nodes,
+                    data_node=node in data_nodes,
                     resyncing=member is not None and member.auto_promote,
                     leaving=node in store.leaving,
                     incarnation=member.incarnation if member is not None else "",
@@ -370,6 +379,7 @@ class PeerAdmission:
             release=self._release,
             founders=identity.founders,
             joining=self.state is JoinState.JOINING,
+            is_data_node=config.is_data_node,
             configured_founders=sorted(config.members) if self.state is JoinState.FORMING else (),
             listeners={name: str(config.listen[name]) for name in LISTENERS},
         )
@@ -551,12 +561,16 @@ class PeerAdmission:
             raise HandshakeError(
                 "this node does not know the membership yet: another member must admit the node", RejectionCode.OTHER
             )
+        if member is None and self._store.version and peer.is_data_node:
+            self._request_data_node(peer)
         if member is None and self._store.version:
             raise HandshakeError(
                 f"node {peer.node} is not a member of cluster {self._config.cluster}: "
                 f"add it with `quorate member add {peer.node} {peer.address}`",
                 RejectionCode.UNKNOWN,
             )
+        if member is not None and member.is_data_node != peer.is_data_node:
+            raise HandshakeError(describe_role_mismatch(member), RejectionCode.OTHER_INCARNATION)
         if member is not None and not _is_same_address(member.address, peer.address):
             # A node that merely claims the ID must not replace a member that is temporarily down.
             raise HandshakeError(
@@ -583,6 +597,24 @@ class PeerAdmission:
             RejectionCode.OTHER_INCARNATION,
         )
 
+    def _request_data_node(self, peer: PeerIdentity) -> NoReturn:
+        """Record that a new data node wants to join, and reject it until the cluster group has added it."""
+        problem = fixed_membership_reason(self._identity.protocol)
+        try:
+            self._store.check_data_node(JoinDataNode(peer.node, peer.incarnation, peer.address, peer.admin))
+        except InvalidChangeError as error:
+            problem = str(error)
+        if problem is None and self._cluster_leader() is None:
+            problem = "the core nodes have no leader"
+        if problem is not None:
+            raise HandshakeError(f"node {peer.node} cannot join as a data node: {problem}", RejectionCode.UNKNOWN)
+        if len(self.join_requests) < MAX_MEMBERS:
+            self.peer_listeners[peer.node] = peer.listeners
+            self.join_requests[peer.node] = JoinRequest(
+                peer.node, peer.incarnation, "", peer.address, peer.admin, self._now_ms(), is_new_data_node=True
+            )
+        raise HandshakeError(f"node {peer.node} is being admitted and should retry shortly", RejectionCode.UNKNOWN)
+
     def _reject_if_removed(self, peer: PeerIdentity) -> None:
         reason = self._store.removal_reason(peer.incarnation)
         if peer.incarnation in self.lost_incarnations:
@@ -592,6 +624,15 @@ class PeerAdmission:
             )
         if reason is not None:
             raise HandshakeError(reason, RejectionCode.REMOVED)
+
+
+def describe_role_mismatch(member: Member) -> str:
+    """Return the error message for a node whose configuration has another role than its membership."""
+    role = "data" if member.is_data_node else "core"
+    return (
+        f'node {member.node} is registered as a {role} node: set role = "{role}", or remove it with `quorate member '
+        "remove` and let it join again with an empty data directory"
+    )
 
 
 def _is_same_address(recorded: str, advertised: str) -> bool:

@@ -99,9 +99,11 @@ class PeerTracker:
         applied_by_node = {**self._applied_indexes, self._admission.node: _applied_indexes(self._groups)}
         highest = {group: max(applied.get(group, 0) for applied in applied_by_node.values()) for group in self._groups}
         lags = dict.fromkeys(applied_by_node, 0)
+        core_nodes = lags.keys() - self._admission.known_data_nodes()
         for group_id, group in self._groups.items():
+            holders = core_nodes if group.replica_set is None else group.replica_set.nodes
             for node, applied in applied_by_node.items():
-                if group.replica_set is None or node in group.replica_set.nodes:
+                if node in holders or group_id == CLUSTER_GROUP:
                     lags[node] = max(lags[node], highest[group_id] - applied.get(group_id, 0))
         return lags
 

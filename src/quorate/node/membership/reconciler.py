@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.group import ReplicatedGroup
@@ -25,6 +26,7 @@ from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
     FormCluster,
+    JoinDataNode,
     Member,
     NodeLabels,
     Promote,
@@ -186,6 +188,8 @@ class MembershipReconciler:
         all other membership changes.
         """
         store = self._store
+        if store.members[node].is_data_node:
+            return self._runs_groups(node, [CLUSTER_GROUP])
         return self._runs_groups(node, [group for group in store.groups if store.replica_set(group) is None])
 
     def _build_form_command(self) -> FormCluster:
@@ -202,6 +206,8 @@ class MembershipReconciler:
         for request in [*self._admission.join_requests.values()]:
             if now_ms - request.received_ms > JOIN_REQUEST_TTL_MS:
                 del self._admission.join_requests[request.node]
+            elif request.is_new_data_node:
+                self._submit(JoinDataNode(request.node, request.incarnation, request.address, request.admin), now_ms)
             else:
                 self._process_join_request(request, now_ms)
 
@@ -249,7 +255,7 @@ class MembershipReconciler:
             other for other, member in store.members.items() if self._connected_incarnation(other) == member.incarnation
         }
         for shard, replica_set in replica_sets(store).items():
-            voters = {*store.voters}.intersection(replica_set.reached_nodes)
+            voters = {*store.shard_voters}.intersection(replica_set.reached_nodes)
             if node in voters and len(voters) > 2 and len(voters & live) <= len(voters) // 2:
                 problem = f"node {node} cannot be resynced until shard {shard} has a quorum"
                 if problem != self._last_rejection:
@@ -267,6 +273,8 @@ class MembershipReconciler:
             return
         config = self._config
         services = self._store.directory.filter_services(SERVICES) or config.services
+        if member.is_data_node:
+            services = config.services
         current = (
             str(config.members[config.node]),
             str(config.listen.admin),
@@ -310,9 +318,10 @@ def _describe_command(command: AnyCommand) -> str:
     descriptions = {
         BindIncarnation: "joined with its data directory",
         Resync: "lost its data directory and is being resynced",
+        JoinDataNode: "joined as a data node",
         Promote: "is being promoted to voter",
     }
-    if isinstance(command, BindIncarnation | Resync | Promote | Swap):
+    if isinstance(command, BindIncarnation | JoinDataNode | Resync | Promote | Swap):
         return (
             f"node {command.node} {descriptions.get(type(command), 'is taking over from the member that it replaces')}"
         )

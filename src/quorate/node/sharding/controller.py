@@ -190,7 +190,7 @@ class PlacementController:
     def _balance_leaders(self, shard_map: ShardMap, now_ms: int) -> None:
         store, reports = self._store, self._reports
         stable = [node for node, since_ms in self._live_since_ms.items() if now_ms - since_ms >= STABLE_MS]
-        willing = {node for node in store.voters if node in stable and node in reports and reports[node].can_lead}
+        willing = {node for node in store.shard_voters if node in stable and node in reports and reports[node].can_lead}
         self._holds = {shard: hold for shard, hold in self._holds.items() if now_ms < hold.until_ms + MAX_HOLD_MS // 2}
         leaders: dict[ShardId, int] = {}
         terms: dict[ShardId, int] = {}

@@ -6,6 +6,7 @@ nodes can take a replica, and whether a shard would keep a quorum of live replic
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -24,7 +25,11 @@ from quorate.services.membership.sharding import NOT_SHARDED, check_reshard, rep
 from quorate.services.membership.store import ClusterStore
 
 MAX_CONCURRENT_MOVES: Final = 2
-"""The limit for automatic moves. Each sends a snapshot, which competes with clients for the disk and the network."""
+"""The limit for automatic moves to one node, and in a small cluster for all of them. Each sends a snapshot, which
+competes with clients for the disk and the network.
+"""
+NODES_PER_MOVE: Final = 3
+"""A larger cluster runs one automatic move for this many nodes."""
 
 
 class NodeHealth(NamedTuple):
@@ -46,6 +51,8 @@ def unavailable_reason(store: ClusterStore, health: NodeHealth, node: int) -> st
         return "is not a member"
     if not member.voter or store.is_promotion_pending(node):
         return "is not a voter yet"
+    if member.is_data_node and not member.name:
+        return "is still joining"  # It publishes its host and zone together with its name.
     if node in store.sharding.draining:
         return "is being drained"
     if any(other.replaces == node for other in store.members.values()):
@@ -76,7 +83,7 @@ def current_placement(store: ClusterStore) -> Placement:
 
 def quorum_problem(store: ClusterStore, health: NodeHealth, shard: ShardId, nodes: Iterable[int]) -> str | None:
     """Return a message unless a majority of the voters among `nodes` is alive."""
-    voters = [node for node in nodes if node in store.voters]
+    voters = [node for node in nodes if node in store.members and store.members[node].voter]
     live_count = sum(node in health.live for node in voters)
     if live_count > len(voters) // 2:
         return None
@@ -167,7 +174,7 @@ def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
         if problem := quorum_problem(store, health, shard, nodes):
             raise PlacementError(problem)
         if shard not in moving:
-            reasons = {other: unavailable_reason(store, health, other) for other in store.voters if other != node}
+            reasons = {other: unavailable_reason(store, health, other) for other in store.shard_voters if other != node}
             obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
             raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")
 
@@ -199,25 +206,28 @@ def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShar
         if (nodes := _redirect_stuck_move(store, health, replica_set)) != replica_set.nodes:
             return PlaceShard(store.directory.version, shard, nodes)
     # A shard without a quorum cannot finish its move, and must not hold up the others.
-    active_count = sum(quorum_problem(store, health, shard, moving[shard].reached_nodes) is None for shard in moving)
+    active = [each for shard, each in moving.items() if not quorum_problem(store, health, shard, each.reached_nodes)]
+    incoming = Counter(node for each in active for node in {*each.nodes} - {*each.reached_nodes})
+    busy = {node for node, count in incoming.items() if count >= MAX_CONCURRENT_MOVES}
     # Balance can wait until the cluster is calm. A node that is restarting would distort the plan.
-    is_calm = not (state.shard_map.target or store.pending_groups() or {*layout.nodes} - health.live)
-    can_start = active_count < MAX_CONCURRENT_MOVES
+    restarting = {*layout.nodes} - health.live - (health.stuck & store.data_nodes)
+    is_calm = not (state.shard_map.target or store.pending_groups() or restarting)
+    can_start = len(active) < max(MAX_CONCURRENT_MOVES, len(layout.nodes) // NODES_PER_MOVE)
     receivers = [node for node in layout.available if is_calm and can_start and node not in state.balanced]
     placement = current_placement(store)
     postponed = placement.keys() - by_shard.keys()
-    for move in plan_moves(layout, placement, state.replica_count, receivers, {*state.pinned, *moving}):
+    for move in plan_moves(layout, placement, state.replica_count, {*receivers} - busy, {*state.pinned, *moving}):
         nodes = move.applied_to(placement[move.shard])
         is_source_stuck = move.source in health.stuck
         if (
             move.shard not in postponed
-            and (is_source_stuck if move.shard in moving else can_start)
+            and (is_source_stuck if move.shard in moving else can_start and move.target not in busy)
             and quorum_problem(store, health, move.shard, placement[move.shard]) is None
             and quorum_problem(store, health, move.shard, nodes) is None
         ):
             return PlaceShard(store.directory.version, move.shard, nodes)
         postponed.add(move.shard)
-    if receivers and not active_count:
+    if receivers and not active:
         return MarkBalanced(state.version, (*state.balanced, *receivers))
     return None
 
@@ -230,7 +240,7 @@ def _redirect_stuck_move(store: ClusterStore, health: NodeHealth, replica_set: R
     if stuck and len(remaining) == len(previous):
         return previous
     # Another replica has left the cluster meanwhile, so only the stuck part of the move can be reverted.
-    sources = [node for node in remaining if node not in nodes and node in store.voters and node in health.live]
+    sources = [node for node in remaining if node not in nodes and node in store.shard_voters and node in health.live]
     if stuck and sources and not store.is_promotion_pending(stuck[0]):
         return tuple(sorted({sources[0], *nodes} - {stuck[0]}))
     # The group may have finished a move just before it was reverted, and now be waiting for a source that is dead.

@@ -55,6 +55,7 @@ class RouterEnvironment:
     members: Callable[[], Sequence[NodeId]]
     """Returns all members in order, without the former members and other nodes that `peers` may include."""
     voters: Callable[[], Collection[NodeId]]
+    data_nodes: Callable[[], Collection[NodeId]]
     incarnations: Callable[[], Mapping[NodeId, str]]
     is_leaving: Callable[[], bool]
     exclusion_reason: Callable[[], str | None]
@@ -209,7 +210,7 @@ class HostedRouter:
         nodes = self._replicas.get(shard)
         if nodes is not None:
             return nodes
-        return self._environment.members() if shard in self._shard_map.groups else ()
+        return self.members() if shard in self._shard_map.groups else ()
 
     def voters(self, shard: ShardId) -> Sequence[NodeId]:
         voters, incoming = self._environment.voters(), self._incoming.get(shard, ())
@@ -217,13 +218,19 @@ class HostedRouter:
         return [node for node in replicas if node in voters and node not in incoming] or replicas
 
     def incarnations(self) -> Mapping[NodeId, str]:
-        return self._environment.incarnations()
+        incarnations = self._environment.incarnations()
+        return {node: incarnations[node] for node in self._with_router(incarnations)}
 
     def peers(self) -> Collection[NodeId]:
-        return self._environment.peers()
+        return self._with_router(self._environment.peers())
 
     def members(self) -> Sequence[NodeId]:
-        return self._environment.members()
+        return self._with_router(self._environment.members())
+
+    def _with_router(self, nodes: Collection[NodeId]) -> list[NodeId]:
+        """Return those of the nodes that run a router. Data nodes start theirs with the first reshard."""
+        idle = () if self._shard_map.version else self._environment.data_nodes()
+        return [node for node in nodes if node not in idle]
 
     def is_leaving(self) -> bool:
         return self._environment.is_leaving()

@@ -239,7 +239,9 @@ class RecoveryCoordinator:
         source = survivors.most_up_to_date()
         if source is None:
             full, current = self._health().full, by_shard[shard].nodes
-            source = min(store.voters, key=lambda node: (reports.get(node) is None, node in full, node not in current))
+            source = min(
+                store.shard_voters, key=lambda node: (reports.get(node) is None, node in full, node not in current)
+            )
         epochs = [replica_set.epoch for replica_set in by_shard.values() if replica_set.epoch is not None]
         replicas = [replica for report in reports.values() if report is not None for replica in report.replicas or ()]
         # A slot move that the survivor has missed may have brought it the revisions of any other shard.

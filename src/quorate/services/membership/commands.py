@@ -34,6 +34,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     incarnation: str
     """The incarnation of the member's current data directory. It is empty until the member has first joined."""
     voter: bool
+    """Whether the member's replicas vote. A data node's replica of the cluster group never does."""
     auto_promote: bool = False
     """Whether the learner is promoted as soon as possible, because it voted under an earlier incarnation or was added
     as a voter.
@@ -48,6 +49,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """The display name from the member's configuration. It is empty until the member has reported it."""
     client_addresses: tuple[tuple[str, str], ...] = ()
     """Pairs of the name of a service's listener and the host:port at which clients reach it on this member."""
+    is_data_node: bool = False
+    """Whether the member hosts only shards, and follows the cluster group as a learner. This never changes."""
 
 
 class NodeLabels(msgspec.Struct, frozen=True, array_like=True):
@@ -118,6 +121,15 @@ class BindIncarnation(Command, frozen=True, tag="BindIncarnation"):
     """The incarnation that this one replaces. A node may lose its data directory twice before the group learns of the
     first loss, and then only one of the two new directories exists. None matches any incarnation.
     """
+
+
+class JoinDataNode(Command, frozen=True, tag="JoinDataNode"):
+    """Adds a data node that has asked to join. It holds no replica yet, so it needs no promotion."""
+
+    node: int
+    incarnation: str
+    address: str
+    admin: str
 
 
 class Resync(Command, frozen=True, tag="Resync"):
@@ -304,6 +316,7 @@ AnyCommand: TypeAlias = (
     | Swap
     | IncrementVersion
     | BindIncarnation
+    | JoinDataNode
     | Resync
     | UpdateAddresses
     | VersionReached

@@ -1,6 +1,6 @@
 """The group directory: the replicated record of which consensus groups exist, and which nodes hold their replicas.
 
-A *replica set* is either all members of the cluster or an explicit set of nodes. A node can leave an explicit set and
+A *replica set* is either all core nodes or an explicit set of nodes. A node can leave an explicit set and
 return without changing its data directory. It deletes its votes in between, so each stay has its own *replica ID*, and
 configurations list a replica under its node's incarnation together with that ID (see `replica_identity`).
 """
@@ -35,7 +35,7 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
-    """The nodes that hold the replicas of a group which does not run on all members."""
+    """The nodes that hold the replicas of a group which does not run on all core nodes."""
 
     nodes: tuple[int, ...]
     """The target nodes, sorted."""
@@ -93,7 +93,7 @@ class GroupRecord(msgspec.Struct, frozen=True, array_like=True):
     are the founding members.
     """
     replica_set: ReplicaSet | None = None
-    """None if every member holds a replica."""
+    """None if every core node holds a replica."""
 
     def replica_id(self, node: int) -> int | None:
         """Return the ID of the replica that the member `node` must hold, or None if it must hold none."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ from quorate.services.membership.directory import (
     replica_identity,
 )
 
-_CLUSTER_GROUP: Final = 0
+CLUSTER_GROUP: Final = 0
 _SERVICE_NAME_PATTERN: Final = re.compile(r"[a-z0-9_]{1,32}")
 """A service's name is part of the names of its snapshot files."""
 
@@ -45,7 +45,7 @@ class Membership(Protocol):
     @property
     def shard_map(self) -> ShardMap | None: ...
 
-    def target_configuration(self) -> Configuration: ...
+    def target_configuration(self, nodes: Collection[int] | None = None) -> Configuration: ...
 
     def is_promotion_pending(self, node: int) -> bool: ...
 
@@ -95,7 +95,7 @@ class GroupRegistry:
         self.directory = GroupDirectory(1, max(FIRST_CREATED_GROUP, max(self.versions) + 1), groups)
 
     def create_group(self, command: CreateGroup) -> int:
-        directory, cluster = self.directory, self._require_record(_CLUSTER_GROUP)
+        directory, cluster = self.directory, self._require_record(CLUSTER_GROUP)
         if not _SERVICE_NAME_PATTERN.fullmatch(command.service) or command.service == cluster.service:
             raise InvalidChangeError(f"{command.service[:40]!r} is not a valid name for a service")
         # Explicit quorum sizes are safe only for fixed voters, which the cluster has if its own group uses such sizes.
@@ -112,7 +112,7 @@ class GroupRegistry:
 
     def drop_group(self, command: DropGroup) -> None:
         record = self._require_record(command.group)
-        if command.group == _CLUSTER_GROUP:
+        if command.group == CLUSTER_GROUP:
             raise InvalidChangeError("the cluster group cannot be dropped")
         groups = [command.group]
         is_shard = self._cluster.shard_map is not None and command.group in self._cluster.shard_map.groups.values()
@@ -120,7 +120,7 @@ class GroupRegistry:
             if command.group != self._cluster.shard_map.groups[FIRST_SHARD]:
                 raise InvalidChangeError(f"group {command.group} is a shard: use `quorate shard reshard` to remove it")
             groups = [group for group in self._cluster.shard_map.groups.values() if group in self.directory.groups]
-        if self.directory.groups.keys() == {_CLUSTER_GROUP, *groups}:
+        if self.directory.groups.keys() == {CLUSTER_GROUP, *groups}:
             raise InvalidChangeError(f"{record.service} is the cluster's last service: enable another one first")
         for group in groups:
             self.remove_group(group)
@@ -180,9 +180,9 @@ class GroupRegistry:
         self._on_progress()
 
     def make_replica_set_explicit(self, group: int) -> None:
-        """Give a group that runs on all members a replica set that lists them."""
-        # Every member holds a replica with the ID 0 so far, and keeps it until the group has left it behind.
-        everywhere = tuple(sorted(self._cluster.members))
+        """Give a group that runs on all core nodes a replica set that lists them."""
+        # Every core node holds a replica with the ID 0 so far, and keeps it until the group has left it behind.
+        everywhere = tuple(sorted(node for node, member in self._cluster.members.items() if not member.is_data_node))
         replica_set = ReplicaSet(everywhere, dict.fromkeys(everywhere, 0))
         self.directory = self.directory.with_record(replace(self.directory.groups[group], replica_set=replica_set))
 
@@ -250,15 +250,14 @@ class GroupRegistry:
     # --- queries and checks ------------------------------------------------------------------
 
     def configuration_for(self, replica_set: ReplicaSet | None) -> Configuration:
-        """Return the target configuration of a group with this replica set. None stands for all members."""
-        target = self._cluster.target_configuration()
+        """Return the target configuration of a group with this replica set. None stands for all core nodes."""
         if replica_set is None:
-            return target
+            return self._cluster.target_configuration()
+        target = self._cluster.target_configuration(replica_set.nodes)
         voters, learners = (
             {
                 node: replica_identity(incarnation, replica_set.replica_ids[node])
                 for node, incarnation in incarnations.items()
-                if node in replica_set.nodes
             }
             for incarnations in (target.voters, target.learners)
         )

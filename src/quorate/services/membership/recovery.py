@@ -57,7 +57,7 @@ def check_fence(cluster: RecoveringCluster, incarnations: Mapping[int, str]) -> 
         if ":" in record.protocol:
             raise InvalidChangeError(f"the protocol {record.protocol} has fixed voters: restore a backup instead")
         if record.replica_set is not None and record.group not in shard_map.groups.values():
-            voters = {*cluster.voters}.intersection(record.replica_set.nodes)
+            voters = {*cluster.shard_voters}.intersection(record.replica_set.nodes)
             if 2 * len(voters - incarnations.keys()) <= len(voters):
                 raise InvalidChangeError(
                     f"group {record.group} ({record.service}) has no quorum without nodes "
@@ -87,7 +87,7 @@ class RecoveryCommands:
                     member = replace(member, voter=False, auto_promote=True, replaces=NO_NODE)
                 cluster.members[node] = member
         cluster.version += 1
-        voters, registry = cluster.voters, cluster.group_registry
+        voters, registry = cluster.shard_voters, cluster.group_registry
         for shard, replica_set in replica_sets(cluster).items():
             nodes = [node for node in replica_set.nodes if node not in lost]
             if len(nodes) < len(replica_set.nodes) and not replica_set.is_starting_epoch:
@@ -130,8 +130,8 @@ class RecoveryCommands:
         recovery = replace(recovery, map_version=recovery.map_version + 1, shards=shards)
         epoch = Epoch(current.version + 1, source.node, command.first_index, command.term, recovery.map_version)
         nodes = [source.node] if source.node in cluster.members else []
-        if source.node not in cluster.voters:
-            nodes.append(min(cluster.voters, key=lambda node: node in current.replica_ids))
+        if source.node not in cluster.shard_voters:
+            nodes.append(min(cluster.shard_voters, key=lambda node: node in current.replica_ids))
         cluster.group_registry.start_epoch(shard_map.groups[command.shard], epoch, source.incarnation, nodes)
         cluster.schemas = cluster.schemas.after_recovery()
         self._set(recovery)

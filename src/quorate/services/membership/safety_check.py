@@ -98,7 +98,9 @@ def assess_change(
         danger = danger or _replica_set_danger(state, new_state, change, reachable)
         if danger is None and isinstance(change, Promote):
             danger = _promotion_danger(change.node, reachable, lag)
-    future_replicas = min(state.sharding.replica_count, len(voters))
+    future_replicas = min(
+        state.sharding.replica_count, len({*voters, *(new_state.data_nodes & new_state.members.keys())})
+    )
     before = _limit_tolerance(before, [len(nodes) for nodes in shard_voters])
     after = _limit_tolerance(after, [future_replicas for _ in shard_voters])
     if problem is None:
@@ -162,7 +164,7 @@ def _is_limited_by_shards(summary: QuorumSummary) -> bool:
 
 
 def _learners(state: ClusterStore) -> list[int]:
-    return sorted(node for node, member in state.members.items() if not member.voter)
+    return sorted(node for node, member in state.core_members.items() if not member.voter)
 
 
 # --- problems and dangers --------------------------------------------------------------------
@@ -281,7 +283,9 @@ def _describe_change(state: ClusterStore, new_state: ClusterStore, change: Add |
     if shards := state.shards_to_drain(node):
         lines.append(f"its {_format_count(len(shards), 'replica')} of shards would first move to other nodes")
     member: Member = state.members[node]
-    if not member.voter:
+    if member.is_data_node:
+        lines[0] = f"node {node} would be removed: it is a data node, so the quorum would not change"
+    elif not member.voter:
         lines[0] = f"node {node} would be removed: it is a learner, so the quorum would not change"
     elif state.is_promotion_pending(node):
         lines[0] = f"node {node} would be removed, which cancels its promotion in progress"

@@ -99,6 +99,9 @@ class Cluster(Protocol):
     @property
     def voters(self) -> list[int]: ...
 
+    @property
+    def shard_voters(self) -> list[int]: ...
+
     def require_member(self, node: int) -> Member: ...
 
     def check_no_pending_change(self) -> None: ...
@@ -228,7 +231,7 @@ class ShardingCommands:
         if not command.is_draining:
             self._update(draining=_without(state.draining, node))
             return
-        remaining = [voter for voter in cluster.voters if voter != node and voter not in state.draining]
+        remaining = [voter for voter in cluster.shard_voters if voter != node and voter not in state.draining]
         sizes = [len(replica_set.nodes) for replica_set in replica_sets(cluster).values() if node in replica_set.nodes]
         needed = min(state.replica_count, max(sizes, default=0))
         if len(remaining) < needed:
@@ -285,7 +288,7 @@ class ShardingCommands:
     def check_resync(self, node: int) -> None:
         """Reject a new data directory if a shard has no quorum without the old one, which would be retired for good."""
         for shard, replica_set in replica_sets(self._cluster).items():
-            voters = [voter for voter in self._cluster.voters if voter in replica_set.reached_nodes]
+            voters = [voter for voter in self._cluster.shard_voters if voter in replica_set.reached_nodes]
             if node in voters and len(voters) <= 2:
                 raise InvalidChangeError(
                     f"shard {shard} has no quorum without the previous data directory of node {node}, so it cannot "
@@ -300,6 +303,20 @@ class ShardingCommands:
             is_target = node in replica_set.nodes and node not in previous and not replica_set.is_starting_epoch
             if shard_map is not None and is_target and all(other in cluster.members for other in previous):
                 cluster.group_registry.change_replica_set(shard_map.groups[shard], previous)
+        if shard_map is not None and cluster.members[node].is_data_node:
+            self._release_replicas(node, shard_map)
+
+    def _release_replicas(self, node: int, shard_map: ShardMap) -> None:
+        """Take an empty data node out of its shards, so that it receives its share like a new one.
+
+        Otherwise its promotion would wait for it to catch up, and block all membership changes if it failed meanwhile.
+        """
+        cluster, voters = self._cluster, {*self._cluster.shard_voters}
+        for shard, replica_set in replica_sets(cluster).items():
+            others = _without(replica_set.nodes, node)
+            if not replica_set.is_starting_epoch and voters.intersection(others):
+                cluster.group_registry.change_replica_set(shard_map.groups[shard], others)
+        self._update(balanced=_without(cluster.sharding.balanced, node))
 
     def on_members_left(self) -> None:
         """Forget the nodes that are no longer members, because their IDs may be reused."""

@@ -6,7 +6,10 @@ has reached its version.
 
 No other change is accepted while one is pending, because two concurrent changes would each be validated against members
 that the other is about to change. There are two exceptions. A change that waits for a node that may never join or catch
-up can always be cancelled, and a learner can join at any time.
+up can always be cancelled, and a learner or a data node can join at any time.
+
+*Core nodes* hold the groups without an explicit replica set. *Data nodes* hold only shards, and are learners of the
+cluster group. No change waits for a data node to catch up, because it receives its replicas through ordinary moves.
 
 The store also holds the group directory (see `group_registry`). A change of one group's replica set does not affect the
 other groups or the membership version. A member cannot leave while an explicit replica set lists it, and a
@@ -19,7 +22,7 @@ A rejected command changes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, Self
 from zlib import crc32
 
@@ -48,6 +51,7 @@ from quorate.services.membership.commands import (
     FormCluster,
     IncrementVersion,
     InvalidChangeError,
+    JoinDataNode,
     MarkBalanced,
     Member,
     PlaceShard,
@@ -71,12 +75,13 @@ from quorate.services.membership.directory import (
     GroupDirectory,
     ReplicaSet,
 )
-from quorate.services.membership.group_registry import GroupRegistry, format_ids
+from quorate.services.membership.group_registry import CLUSTER_GROUP, GroupRegistry, format_ids
 from quorate.services.membership.recovery import RecoveryCommands
 from quorate.services.membership.sharding import ShardingCommands, ShardingState, replica_sets
 
-MAX_MEMBERS: Final = 9
-"""The maximum number of members, excluding those about to be replaced. The node configuration has the same limit."""
+MAX_CORE_NODES: Final = 9
+MAX_MEMBERS: Final = 100
+"""Both limits exclude members that are about to be replaced. The node configuration has the same limits."""
 MAX_NODE_ID: Final = 999_999_999
 
 
@@ -146,6 +151,7 @@ class ClusterStore:
             Swap: self._swap,
             IncrementVersion: self._keep_members,
             BindIncarnation: self._bind,
+            JoinDataNode: self._join_data_node,
             Resync: self._resync,
             UpdateAddresses: self._update_addresses,
             VersionReached: registry.record_version_reached,
@@ -186,8 +192,23 @@ class ClusterStore:
         return sorted(self.group_versions)
 
     @property
+    def core_members(self) -> dict[int, Member]:
+        """The members that are not data nodes."""
+        return {node: member for node, member in self.members.items() if not member.is_data_node}
+
+    @property
+    def data_nodes(self) -> set[int]:
+        """The IDs of the data nodes, including those that are leaving."""
+        return {node for node, member in (self.leaving | self.members).items() if member.is_data_node}
+
+    @property
     def voters(self) -> list[int]:
-        """The IDs of the voters in the target membership, sorted."""
+        """The IDs of the core nodes that vote in the target membership, sorted."""
+        return sorted(node for node, member in self.core_members.items() if member.voter)
+
+    @property
+    def shard_voters(self) -> list[int]:
+        """The IDs of the core nodes and data nodes whose replicas of shards vote, sorted."""
         return sorted(node for node, member in self.members.items() if member.voter)
 
     @property
@@ -199,11 +220,12 @@ class ClusterStore:
         """Return the member with this ID, or None if it is unknown or leaving."""
         return self.members.get(node)
 
-    def target_configuration(self) -> Configuration:
-        """Return the configuration for the groups on all members. It omits learners that have no incarnation yet."""
-        voters = {node: member.incarnation for node, member in self.members.items() if member.voter}
+    def target_configuration(self, nodes: Collection[int] | None = None) -> Configuration:
+        """Return the configuration of a group on `nodes`, or on all core nodes. It omits those that have not joined."""
+        members = self.core_members if nodes is None else {n: self.members[n] for n in nodes if n in self.members}
+        voters = {node: member.incarnation for node, member in members.items() if member.voter}
         learners = {
-            node: member.incarnation for node, member in self.members.items() if not member.voter and member.incarnation
+            node: member.incarnation for node, member in members.items() if not member.voter and member.incarnation
         }
         return Configuration.make(self.version, voters, learners)
 
@@ -214,7 +236,11 @@ class ClusterStore:
 
     def group_configuration(self, group: int) -> Configuration:
         """Return the configuration that a group should reach."""
-        return self.group_registry.configuration_for(self.replica_set(group))
+        target = self.group_registry.configuration_for(self.replica_set(group))
+        if group != CLUSTER_GROUP:
+            return target
+        learners = {n: m.incarnation for n, m in self.members.items() if m.incarnation and n not in target.voters}
+        return Configuration.make(target.version, target.voters, learners)
 
     def group_configuration_version(self, group: int) -> int:
         """Return the version of `group_configuration`, without building it."""
@@ -383,16 +409,15 @@ class ClusterStore:
     def _add(self, command: Add) -> None:
         self._check_version(command.expected_version)
         node = command.node
-        if not 0 <= node <= MAX_NODE_ID:
-            raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {node}")
-        if node in self.members:
-            raise InvalidChangeError(f"node {node} is already a member, at {self.members[node].address}")
-        if node in self.leaving:
-            raise InvalidChangeError(f"node {node} is still leaving: {self._describe_pending_groups()}")
-        self._check_address(node, command.address)
+        self._check_new_member(node, command.address, is_replacement=command.replaces != NO_NODE)
         replaced = {member.replaces for member in self.members.values()} & self.members.keys()
         if command.replaces != NO_NODE:
             replaced_member = self.require_member(command.replaces)
+            if replaced_member.is_data_node:
+                raise InvalidChangeError(
+                    f"node {replaced_member.node} is a data node, so it needs no replacement: start another data "
+                    "node, and then remove this one"
+                )
             if not replaced_member.voter:
                 raise InvalidChangeError(
                     f"node {replaced_member.node} is not a voter, so it needs no replacement: remove it and add "
@@ -402,8 +427,11 @@ class ClusterStore:
                 raise InvalidChangeError(f"node {replaced_member.node} is already being replaced")
             self.group_registry.check_in_no_replica_set(replaced_member.node)
             replaced.add(replaced_member.node)
-        if len(self.members) + 1 - len(replaced) > MAX_MEMBERS:
-            raise InvalidChangeError(f"the cluster has {len(self.members)} members; the maximum is {MAX_MEMBERS}")
+        if len(self.core_members) + 1 - len(replaced) > MAX_CORE_NODES:
+            raise InvalidChangeError(
+                f"the cluster has {len(self.core_members)} core nodes; the maximum is {MAX_CORE_NODES}. Start further "
+                'nodes with role = "data"'
+            )
         self.check_no_pending_change()
         self.members[node] = Member(
             node, command.address, "", "", voter=False, auto_promote=command.auto_promote, replaces=command.replaces
@@ -472,6 +500,15 @@ class ClusterStore:
                 self.removed[member.incarnation] = member.node
             self._increment_version()
 
+    def _join_data_node(self, command: JoinDataNode) -> None:
+        if (member := self.member(command.node)) is not None and member.incarnation == command.incarnation:
+            return  # Each member that the node has contacted submits the command.
+        self.check_data_node(command)
+        self.members[command.node] = Member(
+            command.node, command.address, command.admin, command.incarnation, voter=True, is_data_node=True
+        )
+        self._increment_version()
+
     def _resync(self, command: Resync) -> None:
         member = self.require_member(command.node)
         if command.incarnation == member.incarnation:
@@ -498,6 +535,7 @@ class ClusterStore:
             voter=False,
             auto_promote=reinstated is None,
             replaces=NO_NODE if reinstated is None else reinstated.node,
+            is_data_node=member.is_data_node,
         )
         if reinstated is not None:
             # The other voters may have no quorum without the replaced member, so reinstate it and restart the swap.
@@ -547,7 +585,7 @@ class ClusterStore:
         self._reset_members(command.cluster_id, command.members, command.groups, 1)
 
     def _recover(self, command: Recover) -> None:
-        survivor = replace(command.member, voter=True, auto_promote=False, replaces=NO_NODE)
+        survivor = replace(command.member, voter=True, auto_promote=False, replaces=NO_NODE, is_data_node=False)
         if self.version and command.cluster_id == self.cluster_id:
             raise InvalidChangeError("a recovered cluster needs a new id, so that its former members cannot rejoin")
         if survivor.incarnation in self.removed:
@@ -645,6 +683,27 @@ class ClusterStore:
             raise InvalidChangeError(f"there is no node {node}; the members are {format_ids(sorted(self.members))}")
         return member
 
+    def _check_new_member(self, node: int, address: str, *, is_replacement: bool = False) -> None:
+        if not 0 <= node <= MAX_NODE_ID:
+            raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {node}")
+        if node in self.members:
+            raise InvalidChangeError(f"node {node} is already a member, at {self.members[node].address}")
+        if node in self.leaving:
+            raise InvalidChangeError(f"node {node} is still leaving: {self._describe_pending_groups()}")
+        self._check_address(node, address)
+        count = sum(member.replaces not in self.members for member in self.members.values())
+        if count >= MAX_MEMBERS and not is_replacement:
+            raise InvalidChangeError(f"the cluster has {count} members; the maximum is {MAX_MEMBERS}")
+
+    def check_data_node(self, command: JoinDataNode) -> None:
+        """Raise `InvalidChangeError` unless the data node can join now."""
+        self.check_formed()
+        self._check_new_member(command.node, command.address)
+        self._check_directory(command)
+        # A shard recovery drops a leaving member before its shards have released its replicas.
+        if any(command.node in each.replica_ids for each in self.directory.replica_sets().values()):
+            raise InvalidChangeError(f"a former node {command.node} is still leaving its shards")
+
     def _require_promotable(self, node: int) -> Member:
         member = self.require_member(node)
         if member.voter:
@@ -682,7 +741,7 @@ class ClusterStore:
                 f"node {member.node} has since joined with a different data directory: it must reconnect"
             )
 
-    def _check_directory(self, command: BindIncarnation | Resync) -> None:
+    def _check_directory(self, command: BindIncarnation | JoinDataNode | Resync) -> None:
         """Check that the node may use the command's incarnation and address."""
         if not command.incarnation:
             raise InvalidChangeError(f"node {command.node} has no incarnation")
@@ -698,8 +757,8 @@ class ClusterStore:
 
 def _check_initial_members(members: Sequence[Member]) -> None:
     """Raise `InvalidChangeError` unless a cluster can be formed or recovered with these members."""
-    if not any(member.voter for member in members) or len(members) > MAX_MEMBERS:
-        raise InvalidChangeError(f"a cluster needs 1 to {MAX_MEMBERS} members, including at least one voter")
+    if not any(member.voter for member in members) or len(members) > MAX_CORE_NODES:
+        raise InvalidChangeError(f"a cluster needs 1 to {MAX_CORE_NODES} members, including at least one voter")
     if invalid_ids := [member.node for member in members if not 0 <= member.node <= MAX_NODE_ID]:
         raise InvalidChangeError(f"a node id must be an integer from 0 to {MAX_NODE_ID}, not {invalid_ids[0]}")
     if unbound_ids := [member.node for member in members if not member.incarnation]:

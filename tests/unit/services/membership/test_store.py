@@ -23,7 +23,7 @@ from quorate.services.membership.commands import (
     decode,
     encode,
 )
-from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
+from quorate.services.membership.store import MAX_CORE_NODES, ClusterStore
 from tests.support.membership_store import GROUPS, MembershipHarness, address, incarnation_of, voter
 
 
@@ -68,7 +68,7 @@ def test_commands_are_rejected_before_the_cluster_is_formed() -> None:
     ("members", "groups", "problem"),
     [
         ([], [0], "including at least one voter"),
-        ([voter(n) for n in range(1, MAX_MEMBERS + 2)], [0], "needs 1 to 9 members"),
+        ([voter(n) for n in range(1, MAX_CORE_NODES + 2)], [0], "needs 1 to 9 members"),
         ([voter(1)], [], "at least one group"),
         ([voter(1), voter(1)], [0], "two members have the same id"),
         ([voter(1), Member(2, "10.0.0.1:03181", "", "b", True)], [0], "two members have the same address"),
@@ -337,7 +337,7 @@ def test_invalid_add_is_rejected() -> None:
 
 
 def test_member_count_is_limited() -> None:
-    harness = MembershipHarness(MAX_MEMBERS)
+    harness = MembershipHarness(MAX_CORE_NODES)
     assert "the maximum is 9" in harness.apply_rejected(Add(0, 10, address(10)))
     harness.apply_ok(Add(0, 10, address(10), replaces=9))
     harness.settle()

@@ -22,7 +22,7 @@ from quorate.services.membership.commands import (
     decode,
     encode,
 )
-from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
+from quorate.services.membership.store import MAX_CORE_NODES, ClusterStore
 from tests.support.membership_store import MembershipHarness, address, incarnation_of
 
 nodes = st.integers(1, 5)
@@ -105,7 +105,7 @@ def check_invariants(store: ClusterStore) -> None:
     if store.version:
         assert store.voters and store.groups
     assert not store.members.keys() & store.leaving.keys()
-    assert len(store.members) <= 2 * MAX_MEMBERS
+    assert len(store.members) <= 2 * MAX_CORE_NODES
     assert all(member.incarnation for member in all_members if member.voter)
     bound_incarnations = [member.incarnation for member in all_members if member.incarnation]
     assert len(set(bound_incarnations)) == len(bound_incarnations), "each incarnation must belong to one member"
@@ -194,7 +194,7 @@ def test_automatic_commands_always_terminate(voters: int, actions: list[AnyComma
         for command in expand_action(harness.store, action):
             harness.apply(command)
     harness.settle()
-    for _ in range(2 * MAX_MEMBERS):
+    for _ in range(2 * MAX_CORE_NODES):
         if harness.store.next_automatic_command() is None:
             break
         harness.apply_automatic_command()

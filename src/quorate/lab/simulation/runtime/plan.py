@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.trace import Trace
-from quorate.node.config.config import MAX_MEMBERS
+from quorate.node.config.config import MAX_CORE_NODES
 from quorate.node.config.protocols import check_quorums, parse_protocols
 from quorate.services.registry import SERVICES
 
@@ -119,8 +119,8 @@ def _plan_errors(plan: Plan) -> Iterator[str]:
         check_quorums(parse_protocols(plan.protocol, service_names(plan.service)), plan.nodes)
     except ValueError as error:
         yield f"protocol: {error}"
-    if not 1 <= plan.nodes <= MAX_MEMBERS:
-        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_MEMBERS}"
+    if not 1 <= plan.nodes <= MAX_CORE_NODES:
+        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_CORE_NODES}"
     if not 1 <= plan.shards <= MAX_SHARDS:
         yield f"shards is {plan.shards}; it must be from 1 to {MAX_SHARDS}"
     if plan.shards > 1 and {"objects", "eventual"}.isdisjoint(service_names(plan.service)):
