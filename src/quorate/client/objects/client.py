@@ -6,12 +6,11 @@ hints of the objects' own classes.
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import os
 import ssl
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import (
     Any,
@@ -312,8 +311,7 @@ class AsyncObjects:
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
         response = await self._read(cls, path, key, consistency, max_age)
-        with _report_schema_mismatch(f"{cls.__name__} {key}"):
-            return object_type_of(cls).from_json(key, response.body, int(response.headers.get("etag", "0").strip('"')))
+        return _decode_object(cls, key, response.body, int(response.headers.get("etag", "0").strip('"')))
 
     async def pages(
         self,
@@ -351,8 +349,7 @@ class AsyncObjects:
         while path is not None and limit != 0:
             response = await self._read(cls, path, "", consistency, max_age)
             page = msgspec.json.decode(response.body, type=ListPage)
-            with _report_schema_mismatch(f"an object of {cls.__name__}"):
-                instances = [object_type.from_json(item.key, item.state, item.revision) for item in page.objects]
+            instances = [_decode_object(cls, item.key, item.state, item.revision) for item in page.objects]
             if limit is not None:
                 del instances[limit:]
                 limit -= len(instances)
@@ -443,12 +440,7 @@ class AsyncObjects:
         """
         object_type = object_type_of(cls)
         path = build_path(object_type.name, validate_key(cls, key))
-
-        def decode(state: bytes, revision: int) -> O:
-            with _report_schema_mismatch(f"{cls.__name__} {key}"):
-                return object_type.from_json(key, state, revision)
-
-        return AsyncObjectWatch(EventReceiver(self._nodes, path, self._timeout_s), decode)
+        return AsyncObjectWatch(EventReceiver(self._nodes, path, self._timeout_s), partial(_decode_object, cls, key))
 
     # --- tasks -------------------------------------------------------------------------------
 
@@ -575,8 +567,10 @@ class AsyncObjects:
         if decoder is None:
             return_type = result_type(function_type_hints(function, function.__qualname__))
             decoder = self._decoders[function] = msgspec.json.Decoder(return_type, dec_hook=decode_custom_type)
-        with _report_schema_mismatch(f"{function.__qualname__} was executed, but its result"):
+        try:
             return decoder.decode(response.body)
+        except msgspec.DecodeError as error:
+            raise _schema_mismatch(f"{function.__qualname__} was executed, but its result", error) from error
 
 
 class AsyncKeyedRequest:
@@ -888,10 +882,13 @@ class ListPage(msgspec.Struct):
     next: str | None
 
 
-@contextlib.contextmanager
-def _report_schema_mismatch(subject: str) -> Iterator[None]:
-    """Turn a decoding error into a `QuorateError`. The client's classes may be older or newer than the cluster's."""
+def _decode_object(cls: type[O], key: str, state: bytes | msgspec.Raw, revision: int) -> O:
     try:
-        yield
+        return object_type_of(cls).from_json(key, state, revision)
     except msgspec.DecodeError as error:
-        raise QuorateError(f"{subject} does not match the type declarations in this program: {error}") from error
+        raise _schema_mismatch(f"{cls.__name__} {key}", error) from error
+
+
+def _schema_mismatch(subject: str, error: msgspec.DecodeError) -> QuorateError:
+    """Return the error for a response that does not decode, because the cluster runs another version of the code."""
+    return QuorateError(f"{subject} does not match the type declarations in this program: {error}")

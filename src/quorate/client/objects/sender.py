@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
 from random import SystemRandom
@@ -26,6 +26,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from quorate.client.objects.batcher import MAX_BATCHED_BYTES, Batch, Batcher
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
 from quorate.client.objects.node_pool import PROBE_INTERVAL_S, EventualConsistency, NodePool
 from quorate.client.objects.retry_state import NextStep, RetryState
@@ -40,6 +41,7 @@ from quorate.errors import (
     QuorateError,
     Unavailable,
 )
+from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.objects.protocol.causal_token import parse_client_token
@@ -113,6 +115,9 @@ class RequestSender:
         self._timeout_s = validate_timeout(timeout_s)
         self._margin_s = min(self._timeout_s / 2, max(MIN_DEADLINE_MARGIN_S, DEADLINE_MARGIN_RATIO * self._timeout_s))
         self._session_token = NO_TOKEN
+        self._last_token_text = ""
+        """Calls that were committed together have the same token, which is merged only once."""
+        self._batcher: Final = Batcher(self._send_batch)
         self._eventual_level = eventual_level
         if self._eventual_level not in get_args(EventualConsistency):
             raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
@@ -168,21 +173,18 @@ class RequestSender:
             attempts += 1
             slot = request.slot() if self._nodes.slots and attempts == 1 else None
             node = self._nodes.choose(slot, start_index if attempts == 1 else None)
-            node_timeout_s = min(remaining_s - self._margin_s, MAX_TIMEOUT_S)
-            if start_index is not None and attempts < len(self._nodes):
-                # This read needs no leader, but a partitioned node may never catch up far enough to serve it.
-                node_timeout_s = min(node_timeout_s / 2, PROBE_INTERVAL_S)
-            base_headers = {
-                **(REQUIRE_LEADER if start_index is None else {}),
-                **self._nodes.auth_headers,
-                "content-type": "application/json",
-                "idempotency-key": request.id,
-                # Marks the request as a retry only if an earlier attempt may have been executed.
-                "quorate-attempt": "2" if retries.is_in_doubt else "1",
-                "quorate-timeout": f"{node_timeout_s:.3f}",
-            }
             try:
-                response = await self._send(node, method, path, {**base_headers, **headers}, body, deadline_s)
+                response = None
+                if attempts == 1 and self._should_batch(request, headers):
+                    shared = node, start_index is None, retries.is_in_doubt, tuple(headers.items())
+                    part = BatchedRequest("GET" if method == "GET" else "POST", path, request.id, body.decode())
+                    response = await self._batcher.add(shared, part, deadline_s)
+                if response is None:
+                    own = self._attempt_headers(remaining_s, attempts, start_index is None, retries.is_in_doubt)
+                    own |= {"idempotency-key": request.id, **headers} if request.id else headers
+                    response = await self._send(node, method, path, with_trace_headers(own), body, deadline_s)
+                else:
+                    self._learn(node, response, None)
             except OSError as error:  # includes TimeoutError
                 self._nodes.avoid(node)
                 last_error = _connection_error(node, error, reported_outage)
@@ -207,6 +209,36 @@ class RequestSender:
         if retries.is_in_doubt:
             raise request.unknown_outcome(f"no response within {self._timeout_s:g} s", last_error) from last_error
         raise last_error
+
+    def _attempt_headers(self, remaining_s: float, attempt: int, needs_leader: bool, in_doubt: bool) -> dict[str, str]:
+        node_timeout_s = min(max(remaining_s - self._margin_s, 0), MAX_TIMEOUT_S)
+        if not needs_leader and attempt < len(self._nodes):
+            # A partitioned node may never catch up far enough to serve this read.
+            node_timeout_s = min(node_timeout_s / 2, PROBE_INTERVAL_S)
+        return {
+            **(REQUIRE_LEADER if needs_leader else {}),
+            **self._nodes.auth_headers,
+            "content-type": "application/json",
+            # Marks the request as a retry only if an earlier attempt may have been executed.
+            "quorate-attempt": "2" if in_doubt else "1",
+            "quorate-timeout": f"{node_timeout_s:.3f}",
+        }
+
+    def _should_batch(self, request: _Request, headers: Mapping[str, str]) -> bool:
+        """Return whether a request may have company in a batch. A traced one needs headers of its own."""
+        return bool(
+            (self._in_flight or self._batcher.is_paying_off)
+            and (request.is_transaction or (request.key and request.method != "DELETE"))
+            and len(request.path) + len(request.body) <= MAX_BATCHED_BYTES
+            and "traceparent" not in with_trace_headers(headers)
+        )
+
+    def _send_batch(self, batch: Batch) -> Awaitable[ClientResponse]:
+        node, needs_leader, in_doubt, shared_headers = batch.key
+        remaining_s = batch.deadline_s - asyncio.get_running_loop().time()
+        headers = self._attempt_headers(remaining_s, 1, needs_leader, in_doubt) | dict(shared_headers)
+        body = msgspec.json.encode(batch.requests)
+        return self._send(node, "POST", BATCH_PATH, headers, body, batch.deadline_s, on_data=batch.on_data)
 
     def _prepare_retry(self, request: _Request, problem: ProblemBody, error: QuorateError) -> NextStep:
         """Raise the request's final error if there is one. Otherwise, replace the request id if that helps."""
@@ -257,7 +289,7 @@ class RequestSender:
                 # A node on the minority side may wait for replicas until its timeout, so leave time for the others.
                 node_timeout_s = (deadline_s - loop.time() - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
                 headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
-                response = await self._send(node, method, path, headers, body, deadline_s, session)
+                response = await self._send(node, method, path, with_trace_headers(headers), body, deadline_s, session)
             except OSError as error:  # includes TimeoutError
                 self._nodes.avoid(node)
                 last_error = _connection_error(node, error, reported_outage)
@@ -303,6 +335,7 @@ class RequestSender:
         body: bytes,
         deadline_s: float,
         session: CausalSession | None = None,
+        on_data: Callable[[bytes], None] | None = None,
     ) -> ClientResponse:
         """Make one attempt, and learn from the response's headers. Raises `OSError` if there is no response.
 
@@ -314,18 +347,22 @@ class RequestSender:
             probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
             self._in_flight.add(timeout)
             try:
-                response = await node.request(method, path, with_trace_headers(headers), body)
+                response = await node.request(method, path, headers, body, on_data)
             finally:
                 self._in_flight.remove(timeout)
                 probe_timer.cancel()
+        self._learn(node, response, session)
+        return response
+
+    def _learn(self, node: HttpClient, response: ClientResponse, session: CausalSession | None) -> None:
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
-        if text := response.headers.get("quorate-token"):
+        if (text := response.headers.get("quorate-token")) and (text != self._last_token_text or session is not None):
+            self._last_token_text = text
             token = parse_client_token(text)
             self._session_token = self._nodes.slots.without_dropped_shards(self._session_token.merge(token.strong))
             (session or self._causal_session).observe(token.contexts)
         if (shard := response.headers.get("quorate-shard")) and not self._nodes.is_closed:
             self._nodes.slots.on_response(node, shard)
-        return response
 
     def _start_probe(self, attempt: _Attempt) -> None:
         """Probe a node whose response is overdue.
@@ -362,6 +399,8 @@ class RequestSender:
             self._nodes.avoid(attempt.node)  # Only this node can report the outcome, so keep waiting for it.
 
     def _new_request_id(self, request: _Request) -> str:
+        if request.method == "GET":
+            return ""
         slot = None
         if request.is_transaction:
             slots, failed = self._nodes.slots, request.failed_primaries

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Final
 
 import h11
+import msgspec
 
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
 
@@ -30,8 +30,7 @@ class EmptyResponseError(ConnectionError):
     """The server closed the connection before the first byte of a response. It may have executed the request."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClientResponse:
+class ClientResponse(msgspec.Struct, frozen=True, gc=False):
     """A complete HTTP response as received by `HttpClient`."""
 
     status: int
@@ -53,8 +52,15 @@ class HttpClient:
         self._last_response_s = float("-inf")
         self._ping_lock = asyncio.Lock()
 
-    async def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes = b"") -> ClientResponse:
-        """Send a request and return the complete response.
+    async def request(
+        self,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes = b"",
+        on_data: Callable[[bytes], object] | None = None,
+    ) -> ClientResponse:
+        """Send a request and return the complete response. For `on_data`, see `HttpConnection.exchange`.
 
         Raises:
             ConnectionRefusedError: No connection could be established, so nothing was sent.
@@ -63,7 +69,7 @@ class HttpClient:
         async with self._connection_slots:
             connection = await self.acquire()
             try:
-                response = await connection.exchange(method, path, {"host": self.host, **headers}, body)
+                response = await connection.exchange(method, path, {"host": self.host, **headers}, body, on_data)
                 self._last_response_s = asyncio.get_running_loop().time()
                 return response
             except h11.RemoteProtocolError as error:
@@ -202,10 +208,13 @@ class HttpConnection:
             data = await self._send_body_after_continue(body)
         if not data:
             raise EmptyResponseError("the server closed the connection")
-        parsed = parse_simple_response(data) if on_data is None else None
+        parsed = parse_simple_response(data)
         if parsed is not None:
             response = ClientResponse(*parsed)
             self.is_reusable = response.headers.get("connection", "").lower() != "close"
+            if on_data is not None and response.status == 200:
+                on_data(response.body)
+                return ClientResponse(response.status, response.headers, b"")
             return response
         # h11 can only parse the response if it has seen the request.
         parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=READ_BYTES)

@@ -207,7 +207,7 @@ class HttpServer:
         try:
             return self._handler(request)
         except Exception as error:
-            return _error_response(request, error)
+            return error_response(request, error)
 
     async def await_response(self, request: Request, pending: Awaitable[AnyResponse]) -> AnyResponse:
         """Await a handler's response, converting an exception or a timeout into an error response."""
@@ -220,10 +220,10 @@ class HttpServer:
             body = {"problem": "the request timed out; it may still take effect"}
             return json_response(body, HTTPStatus.SERVICE_UNAVAILABLE)
         except Exception as error:
-            return _error_response(request, error)
+            return error_response(request, error)
 
 
-def _error_response(request: Request, error: Exception) -> Response:
+def error_response(request: Request, error: Exception) -> Response:
     """Return the response for a handler's exception, and log the exception unless the request was invalid."""
     if isinstance(error, BadRequestError):
         return bad_request(error)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
-from types import MappingProxyType, UnionType
+from types import MappingProxyType, NoneType, UnionType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Union, get_args, get_origin, overload
 from urllib.parse import quote
 
@@ -45,6 +46,9 @@ MAX_KEY_BYTES: Final = 1024
 """The maximum size of an object's key in UTF-8."""
 MAX_TASKS_PER_COMMIT: Final = 1_000
 """The maximum number of tasks that one method or transaction may schedule."""
+_UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
+_SIMPLE_TYPES: Final = frozenset({str, int, bool, NoneType})
+"""Arguments of these types contain no infinity, dataclass or model."""
 
 
 def build_path(*parts: str) -> str:
@@ -52,7 +56,8 @@ def build_path(*parts: str) -> str:
 
     Each is percent-encoded, so it may contain any character.
     """
-    return "".join(f"/{quote(part, safe='')}" for part in parts)
+    is_plain = _UNRESERVED.fullmatch("".join(parts)) is not None
+    return "/" + "/".join(parts if is_plain else [quote(part, safe="") for part in parts])
 
 
 def validate_key(cls: type, key: object) -> str:
@@ -113,6 +118,8 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
     """
     try:
         by_name = bind_arguments(function, args, kwargs)
+        if _SIMPLE_TYPES.issuperset(map(type, by_name.values())):
+            return msgspec.json.encode(by_name)
         try:
             return encode_finite(by_name, None)
         except TypeError:
@@ -123,9 +130,19 @@ def encode_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> by
 
 def bind_arguments(function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
     """Return a caller's arguments by parameter name, without `self` or the `Transaction`. Raises `TypeError`."""
+    if not kwargs and (names := _positional_names(function, len(args))) is not None:
+        return dict(zip(names, args, strict=True))
     skipped = receiver_count(function)
     bound = _cached_signature(function).bind(*[None] * skipped, *args, **kwargs).arguments
     return dict([*bound.items()][skipped:])
+
+
+@lru_cache(maxsize=1024)
+def _positional_names(function: Callable[..., Any], count: int) -> tuple[str, ...] | None:
+    """Return the parameters that this many positional arguments fill, or None for `*args`. Raises `TypeError`."""
+    skipped = receiver_count(function)
+    bound = _cached_signature(function).bind(*[None] * (skipped + count)).arguments
+    return None if any(bound.values()) else tuple(bound)[skipped:]
 
 
 def _encode_with_models(function: Callable[..., Any], by_name: dict[str, Any]) -> bytes:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 from quorate.common.security.principal import Principal
+from quorate.net.http1.batch import BATCH_PATH
 from quorate.net.http1.messages import AnyResponse, HandlerResult, Request, Response
 from quorate.services.api import AuditSink
 
@@ -25,6 +26,7 @@ def with_audit_log(
         is_page = request.path in ("/", "/openapi.json") or request.path.startswith("/-")
         is_page = is_page and request.path != "/-/tasks"
         should_log = log.logs_reads and not is_page if is_read else log.logs_writes
+        should_log = should_log and request.path != BATCH_PATH  # Its requests are recorded one by one.
         return _await_and_record(log, request, principal_of(request), response) if should_log else response
 
     return audited_handler

@@ -78,14 +78,15 @@ class CallOptions:
 
     __slots__ = ("consistency", "headers", "is_retry", "request_id", "timeout_s", "token")
 
-    def __init__(self, request: Request) -> None:
-        """Parse the headers. Raises `RequestError` if one is invalid."""
+    def __init__(self, request: Request, batch: CallOptions | None = None) -> None:
+        """Parse the headers that a request does not share with its `batch`. Raises `RequestError` if one is invalid."""
         self.headers = request.headers
-        _reject_unsupported_headers(request)
+        if batch is None:
+            _reject_unsupported_headers(request)
         self.request_id = parse_request_id(request)
         self.is_retry = _is_retry(request)
-        self.timeout_s = _parse_timeout_s(request)
-        self.token = _parse_token(request)
+        self.timeout_s: float = _parse_timeout_s(request) if batch is None else batch.timeout_s
+        self.token: ClientToken = _parse_token(request) if batch is None else batch.token
         self.consistency = request.headers.get("quorate-consistency")
         """Not validated yet, because the valid levels depend on the class."""
 

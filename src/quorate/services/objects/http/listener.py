@@ -47,6 +47,7 @@ from msgspec.structs import replace
 
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.consensus.api.replica import NodeId
+from quorate.net.http1.batch import BATCH_PATH
 from quorate.net.http1.messages import (
     AnyResponse,
     BadRequestError,
@@ -78,6 +79,7 @@ from quorate.services.objects.execution.result import (
     unavailable,
 )
 from quorate.services.objects.http.audit import with_audit_log
+from quorate.services.objects.http.batches import BatchRoute
 from quorate.services.objects.http.common import (
     DEFAULT_TIMEOUT_S,
     MAX_CONCURRENT_LISTS,
@@ -196,6 +198,7 @@ class HttpListener:
         self._eventual = EventualRoutes(executor)
         self._tasks = TaskRoutes(executor.task_manager)
         self._watches = WatchRoutes(executor.watches, config, self._find_read_refusal)
+        self._batches = BatchRoute(self._find_operation)
         self._authenticate = authenticate
         self._config = config
         self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
@@ -236,6 +239,7 @@ class HttpListener:
     async def stop(self) -> None:
         self._watches.stop()
         await self._server.stop(DRAIN_TIMEOUT_S)
+        self._batches.stop()
 
     @property
     def port(self) -> int:
@@ -275,9 +279,17 @@ class HttpListener:
             return self._other_operation
         return self._operations.get((request.method, request.path.count("/")), self._other_operation)
 
-    def _handle_request(self, request: Request, found: Catalogue | None = None) -> HandlerResult:
-        """Route a request by this node's catalogue, or by the one that `_handle_with_other_catalogue` has `found`."""
+    def _handle_request(
+        self, request: Request, found: Catalogue | None = None, batch: CallOptions | None = None
+    ) -> HandlerResult:
+        """Route a request by this node's catalogue, or by the one that `_handle_with_other_catalogue` has `found`.
+
+        `batch` holds the options of the batch that contains the request, whose headers have just been checked.
+        """
         try:
+            if batch is not None:
+                route = self._post if request.method == "POST" else self._get_objects
+                return self._reject_if_leaderless(request) or route(request, CallOptions(request, batch), found)
             if request.principal.is_observer:
                 raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
             if request.method == "POST" and not request.path.startswith(TASKS_PATH):
@@ -285,6 +297,11 @@ class HttpListener:
                 options = self._last_options
                 if options is None or request.headers is not options.headers:
                     options = self._last_options = CallOptions(request)
+                if request.path == BATCH_PATH:
+                    handler = partial(self._handle_request, batch=options)
+                    return self._batches.handle(
+                        request, with_audit_log(handler, self._config.audit, self._principal_of)
+                    )
                 return self._reject_if_leaderless(request) or self._post(request, options, found)
             if self._cors is not None and is_preflight(request):
                 return self._cors.preflight_response(request)
@@ -474,8 +491,10 @@ class HttpListener:
             return json_response({"nodes": [*self._node_urls().values()]})
         if request.path == "/-/shards":
             return self._describe_shards()
+        return self._get_objects(request, CallOptions(request), found)
+
+    def _get_objects(self, request: Request, options: CallOptions, found: Catalogue | None) -> HandlerResult:
         parts = _split_path(request.path)
-        options = CallOptions(request)
         if len(parts) == 2:
             target = _parse_target(catalogue := self._require_catalogue(found, parts[0]), parts)
             _check_allowed(catalogue, target.type_name, "read")
@@ -651,7 +670,7 @@ def _allowed_methods(catalogue: Catalogue, parts: list[str]) -> tuple[str, ...]:
             return ("GET", "HEAD")
         case ["-", "tasks", _]:
             return ("DELETE",)
-        case ["-", "tasks", _, "retry"]:
+        case ["-", "tasks", _, "retry"] | ["-", "batch"]:
             return ("POST",)
     name = unquote(parts[0])
     if (len(parts) == 1 and name in catalogue.transactions) or (len(parts) == 3 and name in catalogue.type_names):
