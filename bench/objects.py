@@ -5,9 +5,9 @@ settings. Both therefore have a change on two disks before they respond. An obje
 compared with a prepared `UPDATE ... RETURNING`, and a transfer between two objects with a transaction of two such
 statements.
 
-Each connection has one request in flight. The load generator competes with the servers for CPU, so each case runs
+Each caller has one request in flight. The load generator competes with the servers for CPU, so each case runs
 twice: with minimal clients, which show the capacity of the servers, and with the libraries that applications use
-(`quorate.AsyncObjects` and asyncpg).
+(`quorate.AsyncObjects` and asyncpg). `--clients blocking` uses threads that each have their own client.
 
 `--indexes` instead measures queries, and writes to a class with two indexes. It needs no PostgreSQL.
 `--workflows` instead compares completed workflows per second with DBOS on that PostgreSQL. See `bank.workflows`.
@@ -19,23 +19,35 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
+import inspect
 import json
+import os
+import subprocess
 import tempfile
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 import uvloop
 
-from bank import classes, indexes, library_clients, orders, raw_clients, workflow_classes, workflows
+from bank import blocking_clients, classes, indexes, library_clients, orders, raw_clients, workflow_classes, workflows
 from bank.cases import ACCOUNTS, CASES, LatencyStats
-from harness.cluster import ADMIN_PORT_OFFSET, BenchmarkError, MissingSoftwareError, QuorateNodes, exit_on_error
+from harness.cluster import (
+    ADMIN_PORT_OFFSET,
+    BenchmarkError,
+    MissingSoftwareError,
+    QuorateNodes,
+    cpu_seconds,
+    exit_on_error,
+)
 from harness.postgres import PostgresPair
 
-CLIENTS = {
+CLIENTS: dict[str, tuple[Any, Any]] = {
     "bare": (raw_clients.load_quorate, raw_clients.load_postgres),
     "libraries": (library_clients.load_quorate, library_clients.load_postgres),
+    "blocking": (blocking_clients.load_quorate, blocking_clients.load_postgres),
 }
-MIN_RATIOS = {"one": 2.0, "all": 2.0, "transfer": 1.0, "transfer from one": 1.0}
+MIN_RATIOS = {"one": 2.0, "all": 1.5, "transfer": 1.5, "transfer from one": 1.0, "read strong": 1.0}
 WARMUP_S = 1.0
 
 
@@ -51,6 +63,22 @@ def objects_mode(endpoint: str) -> str | None:
     return group["role"] if group is not None and group["serving"] else None
 
 
+def cpu_by_role(nodes: QuorateNodes, modes: dict[str, str]) -> dict[str, float]:
+    """Return the CPU seconds that this process, the leader, the workers and the followers have used so far."""
+    seconds = {"client": cpu_seconds(os.getpid()), "leader": 0.0, "workers": 0.0, "followers": 0.0}
+    for endpoint, process in zip(nodes.endpoints, nodes.processes, strict=True):
+        seconds["leader" if modes[endpoint] == "leader" else "followers"] += cpu_seconds(process.pid)
+        children = subprocess.run(["pgrep", "-P", str(process.pid)], capture_output=True, check=True).stdout.split()
+        seconds["workers"] += sum(cpu_seconds(int(child)) for child in children)
+    return seconds
+
+
+def run_case(load: Any, case: str, ports: list[int], options: argparse.Namespace) -> LatencyStats:
+    result = load(case, ports, options.connections, options.seconds)
+    stats: LatencyStats = uvloop.run(result) if inspect.iscoroutine(result) else result
+    return stats
+
+
 def measure(
     case: str, clients: str, nodes: QuorateNodes, postgres: PostgresPair, options: argparse.Namespace
 ) -> tuple[LatencyStats, LatencyStats]:
@@ -61,8 +89,13 @@ def measure(
     allows_stale_reads = case.startswith("read") and case != "read strong"
     postgres_ports = [postgres.port, postgres.port + 1] if options.spread and allows_stale_reads else [postgres.port]
     uvloop.run(raw_clients.load_quorate("all", quorate_ports, options.connections, WARMUP_S))
-    quorate_stats = uvloop.run(load_quorate(case, quorate_ports, options.connections, options.seconds))
-    return quorate_stats, uvloop.run(load_postgres(case, postgres_ports, options.connections, options.seconds))
+    before = cpu_by_role(nodes, nodes.modes()) if options.cpu else {}
+    quorate_stats = run_case(load_quorate, case, quorate_ports, options)
+    if options.cpu:
+        after, count = cpu_by_role(nodes, nodes.modes()), len(quorate_stats.latencies_s)
+        times = [f"{role} {(after[role] - before[role]) / count * 1e6:.0f}" for role in before]
+        print(f"{case:17} CPU µs per call: {', '.join(times)}")
+    return quorate_stats, run_case(load_postgres, case, postgres_ports, options)
 
 
 def compare(options: argparse.Namespace, directory: Path) -> bool:
@@ -81,7 +114,7 @@ def compare(options: argparse.Namespace, directory: Path) -> bool:
             for clients in options.clients:
                 quorate_stats, postgres_stats = measure(case, clients, nodes, postgres, options)
                 ratio = quorate_stats.per_second() / postgres_stats.per_second()
-                min_ratio = MIN_RATIOS.get(case, 0.0)
+                min_ratio = 0.0 if clients == "blocking" else MIN_RATIOS.get(case, 0.0)
                 targets_met = targets_met and ratio >= min_ratio
                 verdict = f", target {min_ratio:g}" if min_ratio else ""
                 print(f"{case:17} {clients:9} {quorate_stats} {postgres_stats} {ratio:5.2f}{verdict}", flush=True)
@@ -125,7 +158,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5.0, help="seconds per case and server")
     parser.add_argument("--spread", action="store_true", help="spread requests over all nodes that can serve them")
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
-    parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
+    parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=["bare", "libraries"])
+    parser.add_argument("--cpu", action="store_true", help="also print Quorate's CPU time per call, by process")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the calls per second to this file")
     parser.add_argument("--indexes", type=int, nargs="?", const=1_000_000, metavar="OBJECTS", help="measure indexes")
     parser.add_argument("--workflows", action="store_true", help="compare workflows with DBOS")

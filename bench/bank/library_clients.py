@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import asyncpg
 
@@ -32,20 +32,23 @@ async def run_load(requests: Sequence[Callable[[], Awaitable[object]]], seconds:
     return stats
 
 
-async def load_quorate(case: str, ports: Sequence[int], connections: int, seconds: float) -> LatencyStats:
-    def request(bank: quorate.AsyncObjects) -> Awaitable[object]:
-        source, target = pick_accounts(case)
-        if case.startswith("transfer"):
-            return bank.run(transfer, source, target, 1)
-        if case in ("one", "all"):
-            return bank.call(Account.add, source, 1)
-        if case == "read bounded":
-            return bank.get(Account, source, max_age=MAX_AGE_S)
-        return bank.get(Account, source, consistency=cast(Consistency, case.removeprefix("read ")))
+def request_quorate(case: str, bank: quorate.AsyncObjects | quorate.Objects) -> Any:
+    source, target = pick_accounts(case)
+    if case.startswith("transfer"):
+        return bank.run(transfer, source, target, 1)
+    if case in ("one", "all"):
+        return bank.call(Account.add, source, 1)
+    if case == "read bounded":
+        return bank.get(Account, source, max_age=MAX_AGE_S)
+    return bank.get(Account, source, consistency=cast(Consistency, case.removeprefix("read ")))
 
+
+async def load_quorate(case: str, ports: Sequence[int], connections: int, seconds: float) -> LatencyStats:
     async with contextlib.AsyncExitStack() as stack:
         banks = [await stack.enter_async_context(quorate.AsyncObjects(f"127.0.0.1:{port}")) for port in ports]
-        return await run_load([partial(request, banks[number % len(banks)]) for number in range(connections)], seconds)
+        return await run_load(
+            [partial(request_quorate, case, banks[number % len(banks)]) for number in range(connections)], seconds
+        )
 
 
 async def load_postgres(case: str, ports: Sequence[int], connections: int, seconds: float) -> LatencyStats:

@@ -24,6 +24,7 @@ from quorate.lab.textbook.single_decree_paxos import messages as single_decree_m
 from quorate.lab.textbook.two_phase_commit import messages as two_phase_commit_messages
 from quorate.lab.textbook.two_phase_commit import records as two_phase_commit_records
 from quorate.lab.textbook.two_phase_commit import table as two_phase_commit_table
+from quorate.net.http1.batch import BatchedRequest, BatchedResponse
 from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, snapshot_transfer
 from quorate.node import group_manager
 from quorate.node.monitoring import event_log
@@ -415,6 +416,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     objects_messages.CancelWork(work_id=1),
     objects_messages.OutboundRequest(work_id=1, url="s2", body=b"b3", headers=(("s4", "s5"),)),
+    BatchedRequest("POST", "s1", "s2", "s3"),
+    BatchedResponse(1, 2, (("s3", "s4"),), msgspec.Raw(b"5")),
     objects_messages.RunActivity(1, "s2", b"b3", 4, "s5", 6, 7.5, True),
     objects_messages.ActivityResult(work_id=1, value=b"b2", outcome_unknown=True),
     objects_messages.ActivityOptions(attempts=1, timeout_s=2.5, concurrency=3),

@@ -63,7 +63,7 @@ def intercept(monkeypatch: pytest.MonkeyPatch, *steps: ClientResponse | None) ->
     send, ids = HttpClient.request, list[str]()
 
     async def request(
-        node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes = b""
+        node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes = b"", *_: object
     ) -> ClientResponse:
         if method != "GET":
             ids.append(headers["idempotency-key"])

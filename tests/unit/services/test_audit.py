@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from random import Random
@@ -209,11 +210,13 @@ def test_objects_reads_and_writes_are_logged_as_configured(reads: bool, writes: 
         for call in ("GET /openapi.json", *(call for call, _, _ in expected)):
             method, path = call.split()
             await client.request(method, path, headers, b'{"secret": 1}' if method == "POST" else b"")
+        for call, _, _ in expected:
+            await client.request("POST", "/-/batch", headers, json.dumps([[*call.split(), "", "{}"]]).encode())
         await client.close()
         await listener.stop()
 
     asyncio.run(scenario())
-    assert_recorded(sink, [get], expected)
+    assert_recorded(sink, [get] * 2, expected * 2)
     assert sink.principals == {Principal("ann", AuthMethod.TOKEN)}
 
 

@@ -72,9 +72,9 @@ class Batcher:
     def __init__(self, send: Callable[[Batch], Awaitable[ClientResponse]]) -> None:
         self._send: Final = send
         self._open: Final[dict[BatchKey, Batch]] = {}
-        self._tasks: Final[set[asyncio.Task[None]]] = set()
+        self._tasks: Final[dict[asyncio.Task[None], Batch]] = {}
         self._paused_until_s = 0.0
-        self.is_paying_off = False
+        self.expects_more = False
         """Whether the latest batch had several requests, so that even the first of the next ones should wait."""
 
     def add(self, key: BatchKey, request: BatchedRequest, deadline_s: float) -> Awaitable[ClientResponse | None]:
@@ -83,12 +83,19 @@ class Batcher:
         if batch is None or len(batch.requests) == MAX_BATCH_REQUESTS:
             batch = self._open[key] = Batch(key, deadline_s)
             task = loop.create_task(self._run(batch))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.remove)
+            self._tasks[task] = batch
+            task.add_done_callback(self._tasks.pop)
         future: asyncio.Future[ClientResponse | None] = loop.create_future()
         batch.requests.append(request)
         batch.futures.append(future)
         return future
+
+    async def close(self) -> None:
+        """Close the connections of the batches for which no caller is waiting."""
+        unused = [task for task, batch in self._tasks.items() if all(future.done() for future in batch.futures)]
+        for task in unused:
+            task.cancel()
+        await asyncio.gather(*unused, return_exceptions=True)
 
     async def _run(self, batch: Batch) -> None:
         loop = asyncio.get_running_loop()
@@ -100,8 +107,8 @@ class Batcher:
                 if self._open.get(batch.key) is batch:
                     del self._open[batch.key]
             batch.drop_cancelled()
-            self.is_paying_off = len(batch.requests) > 1 and loop.time() >= self._paused_until_s
-            if not self.is_paying_off:
+            self.expects_more = len(batch.requests) > 1 and loop.time() >= self._paused_until_s
+            if not self.expects_more:
                 outcome = None
             elif 400 <= (response := await self._send(batch)).status < 500:
                 outcome, self._paused_until_s = None, loop.time() + REFUSAL_PAUSE_S

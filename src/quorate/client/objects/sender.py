@@ -131,6 +131,7 @@ class RequestSender:
     async def close(self) -> None:
         for probe in self._probes.values():
             probe.cancel()
+        await self._batcher.close()
         await self._nodes.close()
 
     def read(self, path: str, key: str, level: str) -> Awaitable[ClientResponse]:
@@ -179,6 +180,7 @@ class RequestSender:
                     shared = node, start_index is None, retries.is_in_doubt, tuple(headers.items())
                     part = BatchedRequest("GET" if method == "GET" else "POST", path, request.id, body.decode())
                     response = await self._batcher.add(shared, part, deadline_s)
+                    remaining_s = deadline_s - loop.time()
                 if response is None:
                     own = self._attempt_headers(remaining_s, attempts, start_index is None, retries.is_in_doubt)
                     own |= {"idempotency-key": request.id, **headers} if request.id else headers
@@ -225,9 +227,9 @@ class RequestSender:
         }
 
     def _should_batch(self, request: _Request, headers: Mapping[str, str]) -> bool:
-        """Return whether a request may have company in a batch. A traced one needs headers of its own."""
+        """Return whether a request should wait for others to join its batch. A traced one needs headers of its own."""
         return bool(
-            (self._in_flight or self._batcher.is_paying_off)
+            (self._in_flight or self._batcher.expects_more)
             and (request.is_transaction or (request.key and request.method != "DELETE"))
             and len(request.path) + len(request.body) <= MAX_BATCHED_BYTES
             and "traceparent" not in with_trace_headers(headers)

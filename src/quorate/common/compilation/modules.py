@@ -13,7 +13,7 @@ These are excluded from `MODULE_GROUPS` although a node spends time in them:
   references in the same field, which crashes the garbage collector.
 - `net.http1.server`. Values that h11 declares as `bytes` are often a `bytearray`, for which compiled code raises
   `TypeError`. Also, an `await` in a `finally` block re-raised an exception that had been handled long before.
-- The router, the HTTP API and most of `workers` in `services.objects`. Compiling them made calls at the leader less
+- The router, the HTTP API and the supervisor in `services.objects`. Compiling them made calls at the leader less
   than 10% faster, and tripled the amount of C in that group.
 
 Everything that is not on the request path is excluded too.
@@ -119,6 +119,8 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.objects.transactions.attempt",
             "quorate.services.objects.transactions.prefetch",
             "quorate.services.objects.workers.client",
+            "quorate.services.objects.workers.fair_queue",
+            "quorate.services.objects.workers.pool",
         ),
     }
 )
@@ -226,10 +228,6 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.etcd.watch.range_index",
             "quorate.services.etcd.watch.sender",
             "quorate.lab.simulation.workloads.etcd.observed_store",
-        ),
-        "quorate_simulator_objects": (
-            "quorate.services.objects.workers.fair_queue",
-            "quorate.services.objects.workers.pool",
         ),
     }
 )

@@ -165,6 +165,8 @@ class RemoteFunction:
         except msgspec.ValidationError as error:
             raise pydantic_json.with_full_path(error) from None
         self._check_members(arguments)
+        if len(values) == self._positional_count:
+            return values, {}
         return values[: self._positional_count], dict(
             zip(self._parameter_names[self._positional_count :], values[self._positional_count :], strict=True)
         )

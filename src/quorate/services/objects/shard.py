@@ -171,8 +171,10 @@ class ShardFrontend:
         Such a request has to pass `check_admission` first. An invalid id may raise `ValueError`.
         """
         store = self.store
+        if not len(store.results.opaque_index):
+            return False
         limit_bytes = min(self.context.settings.idempotency_cache_bytes, self.quota.max_opaque_key_bytes())
-        if not len(store.results.opaque_index) or opaque_key_bytes(store) < limit_bytes // 8 * 7:
+        if opaque_key_bytes(store) < limit_bytes // 8 * 7:
             return False
         key = make_result_key(call.request_id)
         if key < OPAQUE_PREFIX or store.results.rows.get(key) is not None:

@@ -299,7 +299,7 @@ def test_request_that_was_not_executed_does_not_count_as_an_attempt(
     """The count matters because a node that cannot execute a previously attempted request must report "unknown"."""
     attempts = []
 
-    async def reject(node: HttpClient, method: str, path: str, headers: dict[str, str], body: bytes) -> ClientResponse:
+    async def reject(node: HttpClient, method: str, path: str, headers: dict[str, str], *_: object) -> ClientResponse:
         attempts.append(headers["quorate-attempt"])
         if len(attempts) == 3:
             if isinstance(third_outcome, ClientResponse):

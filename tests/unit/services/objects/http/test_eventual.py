@@ -21,6 +21,7 @@ from quorate.objects.protocol.messages import Catalogue
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.requests import EventualResult, outcome_unknown
+from quorate.services.objects.http.common import CallOptions
 from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cell, Cluster, move
 
@@ -63,8 +64,10 @@ class Listener(HttpListener):
     def _node_urls(self) -> dict[int, str]:
         return self.site.urls
 
-    def _handle_request(self, request: Request, found: Catalogue | None = None) -> HandlerResult:
-        response = super()._handle_request(request, found)
+    def _handle_request(
+        self, request: Request, found: Catalogue | None = None, batch: CallOptions | None = None
+    ) -> HandlerResult:
+        response = super()._handle_request(request, found, batch)
         if request.path.startswith("/cart"):
             self.site.requests.append((self.node, request))
             if self.site.loses_next_response:

@@ -1,0 +1,150 @@
+"""Tests that concurrent requests of the objects client share HTTP requests, and behave as they do one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any
+
+import httpx
+import pytest
+
+import quorate
+from quorate.net.http1.batch import BATCH_PATH
+from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.services.objects.http import batches
+
+RELEASED = threading.Event()
+
+
+class Account(quorate.Object):
+    balance: int = 0
+    text: str = ""
+
+    def add(self, amount: int, text: str = "", repeats: int = 1) -> int:
+        if amount < 0:
+            raise quorate.ObjectError("negative\n")
+        self.balance, self.text = self.balance + amount, text * repeats
+        return self.balance
+
+    def _reset(self) -> None:
+        self.balance = 0
+
+
+class Vault(quorate.Object, allow_read=False):
+    pin: str = ""
+
+
+@quorate.transaction
+async def deposit(t: quorate.Transaction, key: str, is_slow: bool = False) -> int:
+    if is_slow:
+        await asyncio.to_thread(RELEASED.wait, 60)
+    return (await t.get(Account, key)).add(1)
+
+
+@pytest.fixture
+def server() -> Iterator[quorate.Server]:
+    with quorate.Server(objects=[Account, Vault, deposit]) as server:
+        yield server
+
+
+class Network:
+    """Counts batches, and can lose their responses."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.batch_count = 0
+        self.failure: ClientResponse | OSError | None = None
+        send = HttpClient.request
+
+        async def request(node: HttpClient, method: str, path: str, *args: Any) -> ClientResponse:
+            self.batch_count += path == BATCH_PATH
+            if path != BATCH_PATH or self.failure is None:
+                return await send(node, method, path, *args)
+            await send(node, method, path, *args[:2])
+            if isinstance(self.failure, OSError):
+                raise self.failure
+            return self.failure
+
+        monkeypatch.setattr(HttpClient, "request", request)
+
+
+@pytest.fixture
+def network(monkeypatch: pytest.MonkeyPatch) -> Network:
+    return Network(monkeypatch)
+
+
+def run(server: quorate.Server, scenario: Callable[[quorate.AsyncObjects], Coroutine[Any, Any, Any]]) -> Any:
+    async def main() -> Any:
+        async with quorate.AsyncObjects(server.objects, timeout=60) as bank:
+            return await scenario(bank)
+
+    return asyncio.run(main())
+
+
+def test_batched_requests_have_the_results_of_single_ones(server: quorate.Server, network: Network) -> None:
+    async def session(bank: quorate.AsyncObjects, key: str, number: int) -> list[object]:
+        outcomes: list[object] = []
+        for request in (
+            bank.call(Account.add, key, number - 1, '"\n\\é', 100_000 if number % 9 == 2 else 1),
+            bank.get(Account, key, consistency="session"),
+            bank.run(deposit, key, idempotency_key=key.encode().hex()),
+            bank.run(deposit, key, idempotency_key=key.encode().hex()),
+            bank.call(Account._reset, key),
+            bank.get(Vault, key),
+        ):
+            try:
+                result = await request
+                outcomes.append((vars(result), result.revision > 0) if isinstance(result, Account) else result)
+            except (quorate.QuorateError, quorate.ObjectError) as error:
+                outcomes.append(repr(error))
+        return outcomes
+
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        expected = [await session(bank, f"a/?é {number}", number) for number in range(40)]
+        assert not network.batch_count
+        assert await asyncio.gather(*[session(bank, f"b/?é {number}", number) for number in range(40)]) == expected
+        assert network.batch_count
+
+    run(server, scenario)
+
+
+def test_slow_and_cancelled_requests_do_not_hold_up_their_batch(server: quorate.Server, network: Network) -> None:
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        tasks = [asyncio.create_task(bank.run(deposit, key, key == "slow")) for key in ("a", "slow", "b", "cancelled")]
+        await asyncio.sleep(0)
+        tasks.pop().cancel()
+        assert await tasks[2] == 1 and not tasks[1].done()
+        RELEASED.set()
+        assert await asyncio.gather(*tasks) == [1, 1, 1] and network.batch_count == 1
+        assert (await bank.get(Account, "cancelled")).balance == 0
+
+    run(server, scenario)
+
+
+@pytest.mark.parametrize("failure", [None, ConnectionResetError(), *(ClientResponse(n, {}, b"") for n in (200, 502))])
+def test_calls_take_effect_once_if_their_batch_is_refused_or_its_response_is_lost(
+    server: quorate.Server, network: Network, monkeypatch: pytest.MonkeyPatch, failure: Any
+) -> None:
+    network.failure = failure
+    if failure is None:
+        monkeypatch.setattr(batches, "MAX_IN_FLIGHT", 1)
+
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        assert sorted(await asyncio.gather(*[bank.call(Account.add, "a", 1) for _ in range(5)])) == [1, 2, 3, 4, 5]
+        assert network.batch_count == 1
+
+    run(server, scenario)
+
+
+def test_invalid_batch_executes_nothing(server: quorate.Server) -> None:
+    valid = ["POST", "/account/a/add", "", '{"amount": 1}']
+    routes = "POST /-/batch", "GET /-/tasks", "GET /account", "GET /account/a?x", "GET /account/\n", "DELETE /account/a"
+    with httpx.Client(base_url=server.objects) as http:
+        for body in [], {}, [valid] * 33, *([valid, [*route.split(" "), "", ""]] for route in routes):
+            assert http.post(BATCH_PATH, json=body).status_code == 400, body
+        for header in {"accept": "text/event-stream"}, {"idempotency-key": "k"}, {"content-type": "text/plain"}:
+            assert http.post(BATCH_PATH, json=[valid], headers=header).status_code in (400, 415)
+        [[index, status, _, balance]] = json.loads(http.post(BATCH_PATH, json=[valid]).text)
+    assert (index, status, balance) == (0, 200, 1)
