@@ -147,6 +147,7 @@ nav:
       - operations/services.md
       - operations/consul-dns.md
       - operations/sharding.md
+      - operations/data-nodes.md
       - operations/tuning.md
       - operations/migrate-from-etcd.md
       - operations/migrate-from-zookeeper.md

@@ -9,7 +9,8 @@ resources:
   - disruption-budget.yaml
   - network-policy.yaml
 
-# For Consul agents: see docs/operations/deploy-consul-agents.md.
+# For Consul agents: see docs/operations/deploy-consul-agents.md. For more than nine nodes, list data-nodes here:
+# see docs/operations/data-nodes.md.
 # components: [consul]
 
 labels:

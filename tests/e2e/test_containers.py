@@ -21,6 +21,7 @@ import pytest
 import yaml
 
 import quorate
+from quorate.node.config.variables import resolve_config
 from tests.support.consul_http import call_consul
 from tests.support.e2e.cluster import eventually, running
 from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
@@ -102,6 +103,28 @@ def test_network_policy_admits_the_documented_connections() -> None:
     }
     assert sources["peer"] == [{"podSelector": nodes}] == sources["admin"][:1]
     assert sources["etcd"] == sources["zookeeper"] == [{"namespaceSelector": {}}], "Kustomize must add no label"
+
+
+def test_data_node_pods_get_a_valid_configuration(tmp_path: Path) -> None:
+    manifests = copy_manifests(tmp_path, with_consul=False)
+    edit(manifests / "kustomization.yaml", "# components: [consul]", "components: [data-nodes]")
+    edit(manifests / "settings.env", "# QUORATE_OBJECTS_CODE", "QUORATE_OBJECTS_CODE")
+    objects = {(item["kind"], item["metadata"]["name"]): item for item in render(manifests)}
+    core, data = (objects["StatefulSet", name]["spec"] for name in ("quorate", "quorate-data"))
+    assert data["template"]["metadata"]["labels"].items() > core["selector"]["matchLabels"].items()
+    assert data["volumeClaimTemplates"] == core["volumeClaimTemplates"]
+    [container], index = data["template"]["spec"]["containers"], data["ordinals"]["start"]
+    assert container["image"] == core["template"]["spec"]["containers"][0]["image"]
+    variables = objects["ConfigMap", container["envFrom"][0]["configMapRef"]["name"]]["data"]
+    variables |= {"POD_NAMESPACE": "quorate", "POD_INDEX": str(index), "QUORATE_NODE": f"quorate-data-{index}"}
+    expand = partial(re.compile(r"\$\((\w+)\)").sub, lambda match: variables[match[1]])
+    for entry in container["env"]:
+        if "value" in entry:
+            variables[entry["name"]] = expand(entry["value"])
+    overrides = dict(expand(argument).removeprefix("--set=").split("=") for argument in container["args"][1:])
+    config = resolve_config(None, variables, overrides)
+    assert (config.role, config.services, [*config.members]) == ("data", ("objects",), [0, 1, 2, 100])
+    assert config.members[config.node].host == f"quorate-data-100.{data['serviceName']}.quorate.svc"
 
 
 def test_agent_manifests_match_those_of_the_servers(tmp_path: Path) -> None:

@@ -276,6 +276,7 @@ def cluster_commands(version: int) -> list[bytes]:
         cluster.FinishSlotMove(SlotMove(2, 0, 1, 8192, 8200)),
         cluster.SetLeaderZone("zone"),
         cluster.Drain(4),
+        cluster.JoinDataNode(5, incarnation_of(5), address(5), ""),
     ]
     return [cluster.encode(command) for command in commands]
 

@@ -252,6 +252,8 @@ def inspect_data_dir(disk: Disk) -> RecoverySource:
     Raises the errors of `load_data_dir`.
     """
     source = load_data_dir(disk)
+    if source.node in source.members.data_nodes:
+        raise RecoveryError(f"node {source.node} is a data node: recover a core node instead, or restore a backup")
     if missing := describe_missing_shards(source.members, source.groups):
         raise RecoveryError(f"recovery needs a node with all shards, but node {source.node} has no data of {missing}")
     # The logs of a sole voter fit together, as after any crash.

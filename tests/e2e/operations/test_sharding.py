@@ -20,6 +20,7 @@ from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.marks import soak
 
 pytestmark = pytest.mark.processes
 
@@ -45,7 +46,7 @@ class Transfers:
     """Runs transfers whose outcome must always be known, and records the balances that they lead to."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self._urls = urls_of(cluster)
+        self.urls = urls_of(cluster)
         self._money = Counter[str]()
         self.count = 0
         self.phase = "start"
@@ -54,7 +55,7 @@ class Transfers:
 
     def run(self, stopping: threading.Event) -> None:
         async def run_client(random: Random) -> None:
-            async with quorate.AsyncObjects(random.sample(self._urls, 3), timeout=READY_TIMEOUT_S) as objects:
+            async with quorate.AsyncObjects(random.sample(self.urls, 3), timeout=READY_TIMEOUT_S) as objects:
                 while not stopping.is_set():
                     source, target = (f"a{number}" for number in random.sample(range(ACCOUNTS), 2))
                     amount, started_s = random.randrange(1, 100), time.monotonic()
@@ -199,3 +200,64 @@ def test_other_shards_keep_serving_when_one_loses_its_quorum(make_cluster: MakeC
         cluster.start_node(node)
     change(cluster, "shard", "reshard", "--shards", "4")
     assert read_balances(cluster) == {healthy_key: -5, broken_key: 5}
+
+
+def is_ready(node: Node) -> bool:
+    return node.get_json("/readyz") is not None
+
+
+def add_data_nodes(cluster: Cluster, numbers: range) -> None:
+    """Start data nodes at the same time, and wait until all nodes hold equal shares."""
+    for node in [cluster.new_node(number, role="data") for number in numbers]:
+        cluster.start_node(node)
+
+    def is_balanced() -> bool:
+        listing = cluster.node(0).get_json("/shards") or {"nodes": []}
+        counts = [node["replica_count"] for node in listing["nodes"]]
+        is_even = len(counts) == len(cluster.nodes) and max(counts) - min(counts) <= 1
+        return is_even and sum(counts) == 3 * len(listing["shards"]) and all(map(is_ready, cluster.nodes))
+
+    eventually(is_balanced, "every node has its share", CHANGE_TIMEOUT_S, 0.5)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("size", "shards"), [(7, 4), *soak((15, 20))])
+def test_data_nodes_join_leave_and_serve_without_the_core_nodes(
+    make_cluster: MakeCluster, tmp_path: Path, size: int, shards: int
+) -> None:
+    cluster = make_cluster(3, SETTINGS, services=["etcd", "objects"], spare_services=["zookeeper"]).start()
+    change(cluster, "shard", "reshard", "--shards", str(shards))
+    transfers = Transfers(cluster)
+
+    def shrink() -> None:
+        cluster.node(6).kill()
+        change(cluster, "service", "enable", "zookeeper")
+        for node in cluster.nodes[6:]:
+            change(cluster, "member", "remove", str(node.node))
+            cluster.mark_removed(node)
+        for number in "012":
+            change(cluster, "shard", "drain", number)
+
+    with running(transfers.run):
+        transfers.during("grow", lambda: add_data_nodes(cluster, range(3, size)))
+        transfers.during("shrink", shrink)
+    transfers.check(cluster)
+    core_nodes, data_nodes = cluster.nodes[:3], cluster.nodes[3:]
+    groups = data_nodes[0].require_status().raw["groups"]
+    assert {group["service"] for group in groups} == {"objects", "cluster"}
+    assert groups[-1]["voters"] == [0, 1, 2]
+    backup = tmp_path / "backup"
+    succeed(run_quorate("snapshot", "save", str(backup), "--endpoint", str(data_nodes[0].config.listen.admin)))
+
+    for node in (*core_nodes, data_nodes[0]):
+        node.kill()
+    assert "is a data node" in fail(run_quorate("recover", "--data", str(data_nodes[0].data), "--yes"))
+    cluster.start_node(data_nodes[0])
+    eventually(lambda: is_ready(data_nodes[0]), "the restarted data node is ready")
+    assert "nothing can be committed without 2 of 3 voters" in fail(cluster.command("member", "remove", "5"))
+    assert "no leader with a quorum" in fail(cluster.command("shard", "reshard", "--shards", "2"))
+    transfers.urls = urls_of(cluster)
+    with running(transfers.run):
+        transfers.during("no core nodes", lambda: None)
+    assert all(map(is_ready, data_nodes))
+    transfers.check(cluster)

@@ -319,7 +319,13 @@ class Cluster:
     # --- nodes -------------------------------------------------------------------------------
 
     def _make_node(
-        self, node: int, peers: Mapping[str, str], data: Path | None, wrapper: Sequence[str] = (), join: bool = False
+        self,
+        node: int,
+        peers: Mapping[str, str],
+        data: Path | None,
+        wrapper: Sequence[str] = (),
+        join: bool = False,
+        role: str = "core",
     ) -> Node:
         ports = self._reservation.take(len(self._listeners))
         listeners = zip(self._listeners, ports, strict=True)
@@ -327,6 +333,7 @@ class Cluster:
         settings = {
             "cluster": self.name,
             "node": node,
+            "role": role,
             "data": str(data or directory / "data"),
             "members": peers,
             "services": [*self._services],
@@ -339,11 +346,11 @@ class Cluster:
         self.nodes.append(Node(make_config(settings), directory, wrapper))
         return self.nodes[-1]
 
-    def new_node(self, node: int) -> Node:
+    def new_node(self, node: int, role: str = "core") -> Node:
         """Configure a joining node with an empty directory and the current members, without starting it."""
         peers = {str(member.node): member.peer for member in self.nodes}
         [port] = self._reservation.take(1)
-        return self._make_node(node, {**peers, str(node): f"127.0.0.1:{port}"}, None, join=True)
+        return self._make_node(node, {**peers, str(node): f"127.0.0.1:{port}"}, None, join=True, role=role)
 
     def node(self, number: int) -> Node:
         """Return the node with the given id."""

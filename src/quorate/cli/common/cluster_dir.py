@@ -31,7 +31,7 @@ from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FI
 from quorate.cli.common.errors import CliError
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import (
-    MAX_CORE_NODES,
+    MAX_MEMBERS,
     NodeConfig,
     parse_services,
     render_config,
@@ -86,7 +86,7 @@ def check_node_format(data_dir: Path) -> None:
 
 def check_data_format(path: Path) -> None:
     """Raise `CliError` if this release cannot read the data of a node. Call this before writing to the directory."""
-    for node in range(MAX_CORE_NODES):
+    for node in range(MAX_MEMBERS):
         data_dir = node_directory(path, node) / "data"
         try:
             check_node_format(data_dir)
@@ -264,7 +264,7 @@ def _find_unknown_files(path: Path) -> list[str]:
     """
     unknown_files: list[str] = []
     for entry in sorted(os.scandir(path), key=lambda entry: entry.name):
-        if re.fullmatch(r"node-[0-9]", entry.name) and entry.is_dir(follow_symlinks=False):
+        if re.fullmatch(r"node-[1-9]?[0-9]", entry.name) and entry.is_dir(follow_symlinks=False):
             unknown_files += [f"{entry.name}/{name}" for name in sorted(os.listdir(entry)) if name not in NODE_FILES]
         elif entry.name not in CLUSTER_FILES or entry.is_symlink():
             unknown_files.append(entry.name)
@@ -279,7 +279,7 @@ def _remove_nodes(path: Path) -> None:
     try:
         for name in CREDENTIAL_FILES:
             (path / name).unlink(missing_ok=True)
-        for node in range(MAX_CORE_NODES):
+        for node in range(MAX_MEMBERS):
             if node_directory(path, node).is_dir():
                 shutil.rmtree(node_directory(path, node))
     except OSError as error:
@@ -307,7 +307,7 @@ def _read_metadata(path: Path) -> ClusterMetadata | None:
             "protocol": str(protocol),
             "removing": bool(removing),
             "formed": bool(formed),
-        } if 1 <= nodes <= MAX_CORE_NODES:
+        } if 1 <= nodes <= MAX_MEMBERS:
             try:
                 services = parse_services(document.get("services"))
                 enabled = parse_services(document["enabled"]) if document.get("enabled") else ()

@@ -47,7 +47,10 @@ def local_endpoints(listener: str, directory: Path = DEFAULT_DATA_DIR) -> tuple[
     endpoints = []
     for file in files:
         try:
-            listen = tomllib.loads(file.read_text())["listen"]
+            settings = tomllib.loads(file.read_text())
+            listen = settings["listen"]
+            if settings.get("role") == "data" and listener not in ("peer", "admin", *settings["services"]):
+                continue
             if listener not in listen:
                 return ()
             endpoints.append(str(listen[listener]))

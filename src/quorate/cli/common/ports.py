@@ -14,7 +14,7 @@ from quorate.services.registry import SERVICES
 
 HOST = "127.0.0.1"
 PORT_SEARCH_OFFSETS = range(0, 500, 10)
-"""Each step leaves room for the largest cluster."""
+"""Each step leaves room for the largest number of core nodes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,7 @@ from quorate.cli.ops.shard import ShardAdmin, reshard_progress
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor, tail
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
-from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
+from quorate.node.config.config import MAX_CORE_NODES, ConfigError, NodeConfig, SettingValue, make_config
 from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.registry import SERVICES
 
@@ -91,14 +91,16 @@ def build_node_config(
     Raises:
         CliError: An override is invalid.
     """
+    core_nodes = range(min(metadata.nodes, MAX_CORE_NODES))
     base_settings = {
         "cluster": metadata.cluster,
         "node": node,
         "data": str((node_directory(cluster_dir, node) / "data").absolute()),
         "protocol": metadata.protocol,
         "services": [*metadata.services],
-        "join": metadata.formed,
-        "members": {str(member): str(ports.addresses(member)["peer"]) for member in range(metadata.nodes)},
+        "role": "core" if node in core_nodes else "data",
+        "join": metadata.formed or node not in core_nodes,
+        "members": {str(member): str(ports.addresses(member)["peer"]) for member in (*core_nodes, node)},
         "listen": {name: str(address) for name, address in ports.addresses(node).items()},
         "secret_file": str((cluster_dir / SECRET_FILE).absolute()),
         "admin": {
@@ -122,6 +124,8 @@ def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: Forma
         for service, variable in (("etcd", "QUORATE_URL"), ("objects", "QUORATE_OBJECTS_URL"))
         if service in config.services
     }
+    if config.is_data_node:
+        variables["QUORATE_URL"] = str(formation.ports.addresses(config.node % MAX_CORE_NODES)["etcd"])
     prepare = partial(formation.restore_config, config.node)
     return NodeLaunchSpec(config.node, arguments, file.with_name("node.log"), prepare, variables)
 
@@ -244,7 +248,7 @@ class FormationTracker:
         self.metadata = metadata
         self._settings = settings
         self._cluster_dir = cluster_dir
-        self._ports = ports
+        self.ports = ports
         self._formed_nodes: set[int] = set()
 
     def update(self, view: ClusterView) -> None:
@@ -278,7 +282,7 @@ class FormationTracker:
             self._write_config(self.metadata, node)
 
     def _write_config(self, metadata: ClusterMetadata, node: int) -> None:
-        config = build_node_config(self._cluster_dir, metadata, self._ports, node, self._settings)
+        config = build_node_config(self._cluster_dir, metadata, self.ports, node, self._settings)
         write_node_config(self._cluster_dir, config, metadata.enabled)
 
 
@@ -307,7 +311,9 @@ async def _monitor_cluster(
             # A refusal may end once the other nodes have given up their previous code, unless one of them never starts.
             if final := [each for each in refused if each.is_refusal_final or warned]:
                 raise CodeRefusedError(final[0].refusal or "")
-            if not refused and _is_startup_complete(view, configs[0].node, loop.time() - started_s):
+            # The first reshard should include the data nodes.
+            is_joining = configs[-1].is_data_node and not formation.metadata.formed and not warned
+            if not refused and not is_joining and _is_startup_complete(view, configs[0].node, loop.time() - started_s):
                 return view
             if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
                 _warn_of_slow_start(cluster_dir, metadata, view)
@@ -433,7 +439,7 @@ def describe_service_changes(
     """Yield one line for each service that was enabled or disabled."""
     for name in SERVICES:
         if name in after and name not in before:
-            yield f"{name} is enabled, at {','.join(str(config.listen[name]) for config in configs)}"
+            yield f"{name} is enabled, at {','.join(str(config.listen[name]) for config in configs[:MAX_CORE_NODES])}"
         elif name in before and name not in after:
             yield f"{name} is disabled"
 
@@ -467,19 +473,18 @@ def _format_startup_summary(
 ) -> str:
     """Return the table of nodes and their ports, the console link and the suggested next steps."""
     leaders = {service: leadership.leader for service, leadership in view.leaders().items() if leadership is not None}
-    configs = [
-        replace(config, services=tuple(name for name in SERVICES if name in view.services())) for config in configs
-    ]
+    services = tuple(name for name in SERVICES if name in view.services())
+    configs = [config if config.is_data_node else replace(config, services=services) for config in configs]
     roles = {status.node: _describe_role(status, leaders) for status in view.statuses()}
     rows = []
     for config in configs:
-        process_id = supervisor.process_id(config.node)
+        process_id, listeners = supervisor.process_id(config.node), config.client_listeners()
         rows.append(
             [
                 str(config.node),
                 roles.get(config.node, "starting"),
                 str(process_id) if process_id is not None else "-",
-                *(str(address.port) for address in config.client_listeners().values()),
+                *(str(listeners[name].port) if name in listeners else "-" for name in configs[0].client_listeners()),
                 str(config.listen.admin.port),
             ]
         )
@@ -489,7 +494,7 @@ def _format_startup_summary(
     _, token = read_tokens(cluster_dir)
     console = link_for_output(configs[0].listen.admin, token)
     return (
-        f"{table}\n\nConsole: {console}\n\n{format_next_steps(configs, leader_pid, cluster_dir)}\n\n"
+        f"{table}\n\nConsole: {console}\n\n{format_next_steps(configs[:MAX_CORE_NODES], leader_pid, cluster_dir)}\n\n"
         f"Ctrl-C stops all nodes; the data stays in {cluster_dir} (--fresh deletes it).\n"
     )
 

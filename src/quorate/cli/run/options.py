@@ -15,7 +15,8 @@ DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
 ADMIN_PORT_OFFSET = 2000
 
-nodes_option = click.option(
+nodes_option = partial(
+    click.option,
     "--nodes",
     type=click.IntRange(1, MAX_CORE_NODES),
     metavar="N",

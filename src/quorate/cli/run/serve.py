@@ -50,7 +50,7 @@ from quorate.cli.run.options import (
     resolve_ports,
 )
 from quorate.cli.run.reload import CodeWatcher
-from quorate.node.config.config import NodeConfig, SettingValue
+from quorate.node.config.config import MAX_CORE_NODES, MAX_MEMBERS, NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, parse_schema
 from quorate.objects.protocol.code_location import locate_code
@@ -92,7 +92,11 @@ See docs/guides/objects.md for how to write FILE.
 @click.option(
     "--config", type=click.Path(path_type=Path), metavar="FILE", help="Run a single node with this configuration file."
 )
-@nodes_option
+@nodes_option(
+    type=click.IntRange(1, MAX_MEMBERS),
+    help=f"Number of nodes. Those after the first {MAX_CORE_NODES} are data nodes, and make two shards per node the "
+    f"default.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
+)
 @click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
@@ -218,6 +222,8 @@ def _run_local_cluster(
     )
     if "objects" not in (*metadata.services, *metadata.enabled):
         raise CliError(f"the cluster in {data} was created by `quorate up`. Choose another directory with --data.")
+    if shards is None and metadata.nodes > MAX_CORE_NODES and not metadata.formed:
+        shards = min(2 * metadata.nodes, MAX_SHARDS)  # Data nodes serve nothing without shards.
     next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
     cluster = run_cluster(
         data, metadata, ports, next_steps, settings=settings, shards=shards, replicas=replicas, wait_for_reload=wait

@@ -75,7 +75,7 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @click.command(epilog=EPILOG)
-@nodes_option
+@nodes_option()
 @click.option(
     "--data",
     type=click.Path(readable=False, path_type=Path),

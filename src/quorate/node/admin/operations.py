@@ -348,7 +348,8 @@ class AdminOperations:
         if not self._node.groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
-            if not self._lacks_space():
+            # A data node has no replicas of the unsharded services, so their leaders take the snapshots.
+            if not self._lacks_space() and not self._node.config.is_data_node:
                 try:
                     return await self._prepare_backup(uses_local_disk=True, is_partial=is_partial)
                 except SnapshotError:
@@ -360,6 +361,12 @@ class AdminOperations:
 
     def _unsharded_groups(self) -> list[ReplicatedGroup]:
         return [group for group in self._node.groups() if group.replica_set is None]
+
+    async def _unsharded_group_ids(self) -> list[int]:
+        if not self._node.config.is_data_node:
+            return [group.group_id for group in self._unsharded_groups()]
+        await _catch_up(self._node.groups()[-1])
+        return [group for group in self._node.members.groups if self._node.members.replica_set(group) is None]
 
     def _lacks_space(self) -> bool:
         return self._node.snapshotter.lacks_space(self._unsharded_groups())
@@ -373,7 +380,7 @@ class AdminOperations:
                 # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
                 await _catch_up(self._node.groups()[-1])
             if not uses_local_disk or self._needs_cut():
-                from_leaders = [] if uses_local_disk else [group.group_id for group in self._unsharded_groups()]
+                from_leaders = [] if uses_local_disk else await self._unsharded_group_ids()
                 cut = await self._node.backup_coordinator.take_cut(from_leaders, is_partial=is_partial)
                 resources.callback(cut.close)
                 snapshots = await self._snapshot_local_groups(cut, resources)

@@ -194,7 +194,7 @@ class Cut:
         problem = f"{self._name(group)} has no leader that this node can reach; check it with `quorate status`"
         while not self.members.directory.is_dropped(group):
             replica_set = self.members.replica_set(group)
-            for node in [*(self.members.members if replica_set is None else replica_set.replica_ids)]:
+            for node in [*(self.members.core_members if replica_set is None else replica_set.replica_ids)]:
                 self._contacted[node, group] = None
                 request = BackupRequest(self._id, group, BackupStep.RESERVE)
                 response = await self._coordinator.exchange(node, request, RESPONSE_TIMEOUT_S)

@@ -11,11 +11,11 @@ from quorate.services.membership.store import ClusterStore
 
 
 def describe_placement(store: ClusterStore, first_group: int) -> ShardList:
-    """Describe the placement. An unsharded service is shard 0 on all members, with the group ID `first_group`.
+    """Describe the placement. An unsharded service is shard 0 on all core nodes, with the group ID `first_group`.
 
     The fields that only the members can report, such as the leaders, keep their defaults.
     """
-    state, members = store.sharding, tuple(sorted(store.members))
+    state, members = store.sharding, tuple(sorted(store.core_members))
     shard_map = state.shard_map or ShardMap({FIRST_SHARD: first_group})
     by_shard = replica_sets(store) or {FIRST_SHARD: ReplicaSet(members, dict.fromkeys(members, 0))}
     slots: dict[ShardId, list[tuple[int, int]]] = {shard: [] for shard in shard_map.groups}
@@ -44,7 +44,7 @@ def describe_placement(store: ClusterStore, first_group: int) -> ShardList:
             node in state.draining,
             state.shard_map is None or node in state.balanced,
         )
-        for node in members
+        for node in sorted(store.members)
     ]
     reshard = None
     if shard_map.target:

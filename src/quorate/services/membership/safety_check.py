@@ -78,7 +78,7 @@ def assess_change(
         ]
         return _build_assessment(before, before, problem, None, lines)
     new_state = ClusterStore.deserialize(state.serialize(), state.cluster_format)
-    problem = simulate_change(new_state, change) or _missing_quorum_problem(before)
+    problem = _missing_quorum_problem(before) or simulate_change(new_state, change)
     lines = _describe_change(state, new_state, change) if problem is None else []
     voters, learners, reachable_after = new_state.voters, _learners(new_state), set(reachable)
     if problem is None and isinstance(change, Add) and change.replaces != NO_NODE:

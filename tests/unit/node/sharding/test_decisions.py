@@ -13,11 +13,14 @@ from quorate.services.membership.commands import (
     DropGroup,
     FinishSlotMove,
     InvalidChangeError,
+    JoinDataNode,
     PlaceShard,
+    Promote,
     Remove,
     Resync,
     SeedDirectory,
     StartReshard,
+    UpdateAddresses,
 )
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.placement import PlacementError
@@ -146,3 +149,53 @@ def test_wiped_node_cannot_take_over_or_cost_a_shard_its_quorum() -> None:
     assert "shard 0 has no quorum" in cluster.apply_rejected(Resync(1, incarnation_of(1, 2), address(1), ""))
     cluster.apply_ok(Resync(2, incarnation_of(2, 2), address(2), ""))
     assert cluster.nodes() == [(1,)]
+
+
+def join_command(node: int) -> JoinDataNode:
+    return JoinDataNode(node, incarnation_of(node), address(node), "")
+
+
+def with_data_nodes(size: int, shards: int) -> Sharded:
+    cluster = Sharded(3, dict.fromkeys(range(shards), (1, 2, 3)))
+    for node in range(4, size + 1):
+        cluster.apply_ok(join_command(node))
+        cluster.apply_ok(UpdateAddresses(node, incarnation_of(node), address(node), "", f"node-{node}"))
+    cluster.finish()
+    return cluster
+
+
+def test_cluster_has_up_to_100_nodes_of_which_only_core_nodes_vote() -> None:
+    cluster = with_data_nodes(100, 1)
+    assert not cluster.apply(join_command(100)).changed
+    for command in (join_command(101), Add(0, 101, address(101))):
+        assert "the maximum is 100" in cluster.apply_rejected(command)
+    assert "is a data node" in cluster.apply_rejected(Add(0, 101, address(101), replaces=4))
+    configuration = cluster.store.group_configuration(0)
+    assert ([*configuration.voters], [*configuration.learners]) == ([1, 2, 3], [*range(4, 101)])
+    cluster.apply_ok(Add(0, 101, address(101), replaces=1))
+
+
+def test_large_cluster_moves_replicas_in_parallel_although_a_data_node_is_down() -> None:
+    cluster, health = with_data_nodes(15, 20), NodeHealth(frozenset(range(15)), stuck=frozenset([15]))
+    while command := decisions.next_automatic_command(cluster.store, health):
+        cluster.apply_ok(command)
+    assert sum(nodes != (1, 2, 3) for nodes in cluster.nodes()) == 5
+
+
+def test_node_receives_few_replicas_at_a_time() -> None:
+    cluster, health = with_data_nodes(15, 20), NodeHealth(frozenset(range(16)), full=frozenset(range(5, 16)))
+    cluster.apply_ok(Drain(1))
+    while command := decisions.next_automatic_command(cluster.store, health):
+        cluster.apply_ok(command)
+    assert sum(4 in nodes for nodes in cluster.nodes()) == MAX_CONCURRENT_MOVES
+
+
+def test_no_membership_change_waits_for_a_data_node_that_lost_its_disk() -> None:
+    cluster = with_data_nodes(4, 1)
+    cluster.apply_ok(PlaceShard(cluster.store.directory.version, 0, (1, 2, 4)))
+    cluster.finish()
+    cluster.apply_ok(Resync(4, incarnation_of(4, 2), address(4), ""))
+    cluster.finish()
+    cluster.apply_ok(Promote(0, 4))
+    assert [*cluster.store.pending_groups()] == [0]
+    assert (cluster.store.voters, cluster.nodes()) == ([1, 2, 3], [(1, 2)])
