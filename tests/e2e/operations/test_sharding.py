@@ -252,9 +252,9 @@ def test_data_nodes_join_leave_and_serve_without_the_core_nodes(
     for node in (*core_nodes, data_nodes[0]):
         node.kill()
     assert "is a data node" in fail(run_quorate("recover", "--data", str(data_nodes[0].data), "--yes"))
+    assert "nothing can be committed without 2 of 3 voters" in fail(cluster.command("member", "remove", "5"))
     cluster.start_node(data_nodes[0])
     eventually(lambda: is_ready(data_nodes[0]), "the restarted data node is ready")
-    assert "nothing can be committed without 2 of 3 voters" in fail(cluster.command("member", "remove", "5"))
     assert "no leader with a quorum" in fail(cluster.command("shard", "reshard", "--shards", "2"))
     transfers.urls = urls_of(cluster)
     with running(transfers.run):

@@ -165,6 +165,11 @@ class AdminOperations:
         if (fixed_reason := fixed_membership_reason(node.local_identity().protocol)) is not None:
             raise MembershipUnavailableError(fixed_reason)
         await self.wait_for_bootstrap()
+        if not node.members.version:
+            # After a restart, the store stays empty until a leader has confirmed the log.
+            raise MembershipUnavailableError(
+                "the cluster group has no leader with a quorum: check `quorate status`, and try again"
+            )
         risk = WriteLossRisk()
         if isinstance(change, Remove):
             risk = await assess_write_loss(node, change.node, is_replaced=False, dry_run=dry_run)

@@ -73,6 +73,7 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
         {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},
         [node for node in nodes if unavailable_reason(store, health, node) is None],
         store.sharding.leader_zone,
+        store.data_nodes,
     )
 
 

@@ -10,6 +10,9 @@ The rules, from the most important to the least:
 4. The nodes hold equal numbers of replicas, as far as the rules above allow.
 5. As few replicas as possible move.
 
+In a cluster with data nodes, the planner also avoids putting a shard's quorum on the core nodes, so that the shard
+survives their outage. This is a preference among the choices that it makes anyway, and causes no move by itself.
+
 Each host lies in one zone, so the sets of nodes that satisfy rules 1 and 2 form a matroid. Adding any node that still
 fits therefore never leads into a dead end, and no search is needed.
 """
@@ -59,9 +62,16 @@ class Layout:
         nodes: The nodes that may keep their replicas. Those of all other nodes must move.
         available: Those of `nodes` that can also take new replicas now.
         in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
+        core: Those of `nodes` that are core nodes. It is empty in a cluster without data nodes.
     """
 
-    def __init__(self, labels: Mapping[int, NodeLabels], available: Collection[int], leader_zone: str = "") -> None:
+    def __init__(
+        self,
+        labels: Mapping[int, NodeLabels],
+        available: Collection[int],
+        leader_zone: str = "",
+        data_nodes: Collection[int] = (),
+    ) -> None:
         """`labels` has an entry for each of `nodes`."""
         self.nodes = sorted(labels)
         self.available = [node for node in self.nodes if node in available]
@@ -71,6 +81,13 @@ class Layout:
         self._locations = {node: _Location(host, zones.get(host, host)) for node, host in hosts.items()}
         self._hosts_per_zone = Counter(location.zone for location in set(self._locations.values()))
         self.in_leader_zone = {node for node in self.nodes if self._locations[node].zone == f"zone {leader_zone}"}
+        self.core = {*self.nodes} - {*data_nodes} if data_nodes else set()
+
+    def avoided_nodes(self, nodes: Iterable[int], replica_count: int) -> Collection[int]:
+        """Return the core nodes if the shard on `nodes` has enough of them, and the data nodes can take the rest."""
+        limit = _minority(replica_count)
+        is_feasible = len(self.core) * replica_count <= len(self.nodes) * limit
+        return self.core if is_feasible and len(self.core.intersection(nodes)) >= limit else ()
 
     def zone_limit(self, replica_count: int) -> int:
         """Return how many of a shard's replicas one zone may hold: a minority, or else as few as possible."""
@@ -136,7 +153,7 @@ def place_new_shards(layout: Layout, placement: Placement, shards: Iterable[Shar
         for size in range(1, count + 1):
             # Vary the combinations, so that many nodes share the work of a node that fails.
             ranks = sorted((loads[n], sum(shared[n, other] for other in nodes), n) for n in layout.available)
-            candidates = [node for *_, node in ranks]
+            candidates = sorted((node for *_, node in ranks), key=layout.avoided_nodes(nodes, count).__contains__)
             if not nodes:
                 candidates.sort(key=lambda node: node not in layout.in_leader_zone)
             nodes = layout.fill(nodes, candidates, size, zone_limit)
@@ -183,6 +200,7 @@ def _repair(
     """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
     by_preference = sorted(layout.nodes, key=lambda node: (node not in layout.available, loads[node], node))
     candidates = [node for node in by_preference if node in nodes]
+    by_preference.sort(key=layout.avoided_nodes(nodes, count).__contains__)
     candidates += [node for node in by_preference if node in layout.available and node not in nodes]
     chosen = layout.fill([], candidates, count, zone_limit)
     leaders = [node for node in candidates if node in layout.in_leader_zone and node in layout.available]
@@ -208,13 +226,15 @@ def _balance(
     def find_move() -> ReplicaMove | None:
         pairs = [(loads[target] - loads[source], source, target) for source in layout.nodes for target in targets]
         for _, source, target in sorted(pair for pair in pairs if pair[0] <= -2):
-            for shard, nodes in movable.items():
-                if source in nodes and target not in nodes:
-                    key = tuple(nodes), source, target
-                    if key not in fits:
-                        fits[key] = layout.move_conflict(nodes, source, target, zone_limit) is None
-                    if fits[key]:
-                        return ReplicaMove(shard, source, target)
+            shards = [shard for shard, nodes in movable.items() if source in nodes and target not in nodes]
+            if core_gain := (target in layout.core) - (source in layout.core):
+                shards.sort(key=lambda shard: core_gain * len(layout.core.intersection(movable[shard])))
+            for shard in shards:
+                key = tuple(movable[shard]), source, target
+                if key not in fits:
+                    fits[key] = layout.move_conflict(movable[shard], source, target, zone_limit) is None
+                if fits[key]:
+                    return ReplicaMove(shard, source, target)
         return None
 
     while (move := find_move()) is not None:

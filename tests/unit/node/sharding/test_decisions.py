@@ -199,3 +199,15 @@ def test_no_membership_change_waits_for_a_data_node_that_lost_its_disk() -> None
     cluster.apply_ok(Promote(0, 4))
     assert [*cluster.store.pending_groups()] == [0]
     assert (cluster.store.voters, cluster.nodes()) == ([1, 2, 3], [(1, 2)])
+
+
+@pytest.mark.parametrize("initial_shards", [1, 20])
+def test_shards_of_a_large_cluster_do_not_depend_on_the_core_nodes(initial_shards: int) -> None:
+    cluster, health = with_data_nodes(15, initial_shards), NodeHealth(frozenset(range(16)))
+    for change in (decisions.plan_reshard(cluster.store, health, "objects", 20, None), Drain(15)):
+        cluster.apply_ok(change)
+        cluster.finish()
+        while command := decisions.next_automatic_command(cluster.store, health):
+            cluster.apply_ok(command)
+            cluster.finish()
+        assert max(len({1, 2, 3}.intersection(nodes)) for nodes in cluster.nodes()[1:]) == 1
