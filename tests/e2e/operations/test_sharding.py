@@ -256,6 +256,7 @@ def test_data_nodes_join_leave_and_serve_without_the_core_nodes(
     cluster.start_node(data_nodes[0])
     eventually(lambda: is_ready(data_nodes[0]), "the restarted data node is ready")
     assert "no leader with a quorum" in fail(cluster.command("shard", "reshard", "--shards", "2"))
+    assert cluster.command("status").returncode == 1
     transfers.urls = urls_of(cluster)
     with running(transfers.run):
         transfers.during("no core nodes", lambda: None)

@@ -106,6 +106,7 @@ Roles:
   voter      votes and counts toward the quorum
   learner    replicates the log but does not vote; promote it when its lag is near 0.
              With "replaces 1", it automatically replaces node 1 once it has caught up
+  data       hosts only shards, and does not vote on the membership
   resyncing  rejoined without its data, and votes again once it has caught up
   leaving    removed, but not every group has applied the removal yet
 """,
@@ -173,6 +174,8 @@ def member_role(member: MemberStatus) -> str:
         return "leaving"
     if member.resyncing:
         return "resyncing"
+    if member.data_node:
+        return "data"
     return "voter" if member.voter else "learner"
 
 
@@ -227,7 +230,7 @@ Examples:
   quorate member add 3 10.0.0.4:3181
 
 Start the new node with join = true in its configuration, either before or after this command. It replicates the log
-without voting until you run `quorate member promote`.
+without voting until you run `quorate member promote`. A data node needs neither command: start it with role = "data".
 """
 )
 @click.argument("node", metavar="ID", type=NODE_ID_TYPE)
@@ -298,7 +301,7 @@ This command also undoes an `add` or `promote` that is still in progress.
 @click.argument("node", metavar="ID", type=NODE_ID_TYPE)
 @change_options
 def remove(node: int, **options: Any) -> None:
-    """Remove a voter or learner from the cluster."""
+    """Remove a voter, learner or data node from the cluster."""
 
     def success_message(members: MemberList, status: NodeStatus) -> str:
         return f"node {node} was removed; its process exits automatically"
@@ -442,9 +445,10 @@ def single_voter_warning(members: MemberList) -> str:
 def format_start_instructions(node: int, address: Address, members: MemberList, status: NodeStatus) -> str:
     """Return instructions for starting a new member, with the configuration of the responding node as the template."""
     template = status.settings
-    if template is None:
+    if template is None or template.get("role") == "data":
+        source = f"node {status.node}" if template is None else "a core node"
         return (
-            f"Start it with a copy of node {status.node}'s configuration file. Set `node = {node}`, `join = true` and "
+            f"Start it with a copy of {source}'s configuration file. Set `node = {node}`, `join = true` and "
             f'an empty `data` directory, add `{node} = "{address}"` to [members], and adapt [listen] and [tls].'
         )
     if not template["services"]:

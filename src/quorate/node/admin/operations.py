@@ -332,6 +332,8 @@ class AdminOperations:
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
         parse_body(body, NoFields)
+        if self._node.config.is_data_node:
+            return _rejection_response("a data node does not host all services: send this request to a core node")
         servers: list[object] = [group.frontend for group in self._node.groups() if group.shard is None]
         servers += [hosted.router for hosted in self._node.routers()]
         senders = [server for server in servers if isinstance(server, OutboundResumer)]

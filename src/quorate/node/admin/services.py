@@ -96,6 +96,9 @@ class ServiceOperations:
     async def _list(self, body: Body) -> Response:
         reports = await self.collect_reports()
         directory = self._node.members.directory
+        if self._node.config.is_data_node and not directory.version:
+            problem = "this data node has just started, and the cluster group has not confirmed the services yet"
+            return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
         # Until the directory exists, the services are those with which the cluster was formed.
         founding = [GroupRecord(g.group_id, g.service_name, g.protocol.name) for g in self._node.groups()]
         records: dict[str, GroupRecord] = {}

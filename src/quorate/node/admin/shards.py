@@ -105,6 +105,8 @@ class ShardRoutes:
         if router is None:
             problem = f"this node does not serve {SHARDED_SERVICE}, the only service that has shards"
             advice = "start the nodes with `quorate serve`, and check `quorate service list`"
+            if self._node.config.is_data_node:
+                advice = "a data node serves it only after the first reshard, so ask a core node"
             return json_response({"problem": f"{problem}: {advice}"}, HTTPStatus.CONFLICT)
         if self._is_starting():
             problem = "this node has just started, and the cluster group has not confirmed the placement yet"

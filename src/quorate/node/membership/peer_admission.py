@@ -610,9 +610,10 @@ class PeerAdmission:
             raise HandshakeError(f"node {peer.node} cannot join as a data node: {problem}", RejectionCode.UNKNOWN)
         if len(self.join_requests) < MAX_MEMBERS:
             self.peer_listeners[peer.node] = peer.listeners
-            self.join_requests[peer.node] = JoinRequest(
+            request = JoinRequest(
                 peer.node, peer.incarnation, "", peer.address, peer.admin, self._now_ms(), is_new_data_node=True
             )
+            self.join_requests[peer.node] = request
         raise HandshakeError(f"node {peer.node} is being admitted and should retry shortly", RejectionCode.UNKNOWN)
 
     def _reject_if_removed(self, peer: PeerIdentity) -> None:

@@ -374,7 +374,7 @@ def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
         states.add_metric([state], float(status.state == state))
     yield states
 
-    roles = dict.fromkeys(("voter", "learner", "resyncing", "leaving"), 0)
+    roles = dict.fromkeys(("voter", "learner", "data", "resyncing", "leaving"), 0)
     for member in status.members:
         roles[_member_role(member)] += 1
     members = GaugeMetricFamily("quorate_members", "Number of cluster members by role.", None, ["role"])
@@ -432,6 +432,8 @@ def _member_role(member: MemberStatus) -> str:
         return "leaving"
     if member.resyncing:
         return "resyncing"
+    if member.data_node:
+        return "data"
     return "voter" if member.voter else "learner"
 
 
