@@ -116,6 +116,8 @@ class ClusterView:
 
     def all_services_have_leader(self) -> bool:
         """Return whether every service has a leader that a quorum follows. The leaders may not be ready yet."""
+        if all(any(m.node == s.node and m.data_node for m in s.members) for s in self.statuses()):
+            return False  # No core node responds, and data nodes do not report the unsharded services.
         leaders = self.leaders()
         return bool(leaders) and None not in leaders.values()
 
