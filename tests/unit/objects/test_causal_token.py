@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import pairwise
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -13,8 +15,10 @@ from hypothesis import strategies as st
 from quorate.client.shared.causal_session import CausalSession
 from quorate.crdt.context import CausalContext, Dot, context_of, interval
 from quorate.objects.protocol.causal_token import ClientToken, limit_gaps, merge_contexts, parse_client_token
-from quorate.objects.protocol.session_token import parse_token
+from quorate.objects.protocol.session_token import SessionToken, parse_token
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext
+from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.common.shard_map import MAX_SHARDS
 
 SLOTS = 8
 DOTS = [(replica, number) for replica in ("a", "r", "7") for number in (1, 2, 3, 5, SEALED - 1, SEALED)]
@@ -92,3 +96,41 @@ def test_context_with_many_gaps_is_rounded_up() -> None:
     limited = limit_gaps(SlotContext(0, 1, context))
     assert limited.context.covers(context)
     assert len(str(ClientToken(contexts=(limited,)))) < 200
+
+
+def token_of_all_shards(node_count: int, write_count: int) -> ClientToken:
+    """Return the token of a restored cluster's session during which each node has made `write_count` writes."""
+    random, width = Random(0), SLOT_COUNT // MAX_SHARDS
+    dots = {random.randbytes(5).hex(): random.randrange(1, 10**7) for _ in range(node_count)}
+    contexts = []
+    for start in range(0, SLOT_COUNT, width):
+        bounds: dict[str, tuple[int, ...]] = {"former": (0, SEALED), "lost": (3, 9, 11, 20)}
+        bounds |= {name: (0, dots[name] + random.randrange(write_count)) for name in random.sample([*dots], 3)}
+        contexts.append(SlotContext(start, start + width, CausalContext(bounds)))
+    indexes = tuple((shard + 1000, 10**9 + random.randrange(10**7)) for shard in range(MAX_SHARDS))
+    return ClientToken(SessionToken(999, indexes), tuple(contexts))
+
+
+@pytest.mark.parametrize(
+    ("node_count", "write_count", "limit"), [(3, 1000, 3500), (15, 1000, 4096), (100, 10**6, 7500)]
+)
+def test_token_of_all_shards_fits_in_a_header(node_count: int, write_count: int, limit: int) -> None:
+    token = token_of_all_shards(node_count, write_count)
+    print(len(str(token.strong)), len(str(token)))
+    assert len(str(token.strong)) < 1300 and len(str(token)) < limit
+    assert parse_client_token(str(token)) == token
+
+
+def test_largest_indexes_of_all_shards_fit_in_three_kibibytes() -> None:
+    token = SessionToken(10**17, tuple((shard, Random(shard).randrange(10**18)) for shard in range(MAX_SHARDS)))
+    assert len(str(token)) < 3072
+    assert parse_client_token(str(token)).strong == token
+
+
+def test_damaged_compressed_token_raises_only_value_errors() -> None:
+    text = str(token_of_all_shards(3, 1000))
+    for offset in range(0, len(text), 31):
+        with suppress(ValueError):
+            str(parse_client_token(f"{text[:offset]}A{text[offset + 1 :]}"))
+    with pytest.raises(ValueError, match="session token"):
+        parse_client_token(str(SessionToken(1, tuple((shard, 1) for shard in range(10_000)))))

@@ -9,28 +9,35 @@ send the last token that it received to any class.
 
 A token also records gaps: `0-41-44-50` means the dots 1 to 41 and 45 to 50. The missing deltas may have been lost with
 their writer's disk. A token that demanded them could never be satisfied, not even by the replica that issued it.
+
+Many ranges are written as `17~k3.p9~_` followed by compressed columns of the same numbers (see `_pack_ranges`).
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from itertools import pairwise
+from itertools import accumulate, islice, pairwise
 from typing import Final
 
 import msgspec
 
 from quorate.crdt.context import CausalContext
-from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, pack_numbers, parse_token, unpack_numbers
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 
 MAX_CONTEXTS_CHARS: Final = 12_000
-"""The longest eventual part that a node accepts, which covers about 300 shards. It must fit in a request's head."""
+"""The longest eventual part that a node accepts. It must fit in a request's head."""
+MAX_PLAIN_RANGES: Final = 16
+"""A token with more ranges of slots is compressed."""
+MAX_COLUMN_NUMBERS: Final = 16_384
+"""Limits the work of parsing a compressed token."""
 MAX_INTERVALS: Final = 16
 """The number of intervals per replica ID that a response adds to a token."""
 
 _SEALED_TEXT: Final = f"-{SEALED}"
+_NAMES: Final = re.compile(r"[0-9A-Za-z]{1,64}(?:\.[0-9A-Za-z]{1,64})*")
 _CONTEXTS: Final = re.compile(
     r"[0-9A-Za-z]{1,64}(?:\.[0-9A-Za-z]{1,64})*(?:~[0-9]{1,5}-[0-9]{1,5}(?:\.[0-9]{1,5}(?:-(?:r|[0-9]{1,19}))+)+)+"
 )
@@ -79,6 +86,8 @@ def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
     replicas = sorted({replica for part in contexts for replica in part.context.bounds})
     positions = {replica: position for position, replica in enumerate(replicas)}
     pieces = ["~", ".".join(replicas)]
+    if len(contexts) > MAX_PLAIN_RANGES and (packed := _pack_ranges(contexts, positions)):
+        return "".join([*pieces, "~_", packed])
     for part in contexts:
         pieces.append(f"~{part.start}-{part.end}")
         for replica, bounds in sorted(part.context.bounds.items()):
@@ -91,13 +100,16 @@ def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
 
 
 def parse_client_token(text: str) -> ClientToken:
-    """Return the token that `text` represents, in time linear in its length. Raises `ValueError` if it is not a token.
+    """Return the token that `text` represents. Raises `ValueError` if it is not a token.
 
-    The eventual part must be exactly as `format_contexts` writes it.
+    An eventual part that is not compressed must be exactly as `format_contexts` writes it.
     """
     strong, separator, rest = text.partition("~")
     if not separator:
         return ClientToken(parse_token(strong))
+    names, _, packed = rest.partition("~_")
+    if packed and _NAMES.fullmatch(names) and (contexts := _unpack_ranges(packed, names.split("."))):
+        return ClientToken(parse_token(strong), contexts)
     contexts = _parse_contexts(rest)
     if not contexts or format_contexts(contexts) != separator + rest:
         raise ValueError(f"{text[:80]!r} is not a session token")
@@ -125,6 +137,55 @@ def _parse_contexts(text: str) -> tuple[SlotContext, ...]:
             return ()
         parts.append(SlotContext(start, end, context))
     return tuple(parts[1:])
+
+
+def _pack_ranges(contexts: tuple[SlotContext, ...], positions: dict[str, int]) -> str:
+    """Return the ranges as five compressed columns, or an empty string if they are too large for `_unpack_ranges`.
+
+    The columns hold the distances between the ranges' edges, the number of replicas in each range, their positions,
+    their shapes, and their bounds. A shape is four times the number of stored bounds, plus 2 for a leading 0 and 1 for
+    a final `SEALED`. A replica has one counter for all slots, so a bound is stored as the zigzag-encoded difference
+    from that replica's previous one.
+    """
+    edges = [0, *[edge for part in contexts for edge in (part.start, part.end)]]
+    replicas, shapes, differences, latest = [], [], [], dict.fromkeys(positions, 0)
+    for part in contexts:
+        for name, bounds in sorted(part.context.bounds.items()):
+            has_zero, is_sealed = int(bounds[0] == 0), int(bounds[-1] == SEALED)
+            stored = bounds[has_zero : len(bounds) - is_sealed]
+            replicas.append(positions[name])
+            shapes.append(4 * len(stored) + 2 * has_zero + is_sealed)
+            for bound in stored:
+                change, latest[name] = bound - latest[name], bound
+                differences.append(2 * change if change >= 0 else ~(2 * change))
+    sizes = [len(part.context.bounds) for part in contexts]
+    columns = [[b - a for a, b in pairwise(edges)], sizes, replicas, shapes, differences or [0]]
+    return "" if max(map(len, columns)) > MAX_COLUMN_NUMBERS else ".".join(map(pack_numbers, columns))
+
+
+def _unpack_ranges(text: str, names: list[str]) -> tuple[SlotContext, ...]:
+    """Reverse `_pack_ranges`. For malformed text, return no contexts or raise `ValueError`."""
+    distances, sizes, replicas, shapes, numbers = [
+        unpack_numbers(each, MAX_COLUMN_NUMBERS) for each in text.split(".", 4)
+    ]
+    if sum(sizes) != len(replicas) or max(replicas) >= len(names) or sum([each // 4 for each in shapes]) > len(numbers):
+        return ()
+    edges, entries, differences = [*accumulate(distances)], zip(replicas, shapes, strict=True), iter(numbers)
+    parts, latest = [], [0] * len(names)
+    for start, end, size in zip(edges[::2], edges[1::2], sizes, strict=True):
+        context = CausalContext({})
+        for position, shape in islice(entries, size):
+            bounds = [0] if shape & 2 else []
+            for number in islice(differences, shape // 4):
+                latest[position] += ~(number // 2) if number % 2 else number // 2
+                bounds.append(latest[position])
+            intervals = context.bounds[names[position]] = (*bounds, SEALED) if shape & 1 else tuple(bounds)
+            if not _are_intervals(intervals) or intervals[0] < 0:
+                return ()
+        if not size or not start < end <= SLOT_COUNT:
+            return ()
+        parts.append(SlotContext(start, end, context))
+    return tuple(parts)
 
 
 def _are_intervals(bounds: tuple[int, ...]) -> bool:

@@ -2,6 +2,7 @@
 
     17                  shard 0 at log index 17; a cluster that was never resharded has only such tokens
     v3.0-17.5-204       slot map version 3, shard 0 at index 17, and shard 5 at index 204
+    v3_Y2Bg...          the same for many shards, compressed by `pack_numbers` so that it fits in a proxy's buffer
 
 The indexes alone are not enough. If a slot has moved, a lagging replica of its former shard may satisfy them and still
 believe that it owns the slot. The version tells that replica that it has missed a move.
@@ -9,14 +10,21 @@ believe that it owns the slot. The version tells that replica that it has missed
 
 from __future__ import annotations
 
+import base64
 import re
-from collections.abc import Container
+import struct
+import zlib
+from collections.abc import Container, Sequence
+from itertools import accumulate, pairwise
 from typing import Final
 
 import msgspec
 
 MAX_SHARDS_PER_TOKEN: Final = 2_048
+MAX_PLAIN_SHARDS: Final = 32
+"""A token with more shards is compressed."""
 
+_PACKED: Final = re.compile(r"v([0-9]{1,18})_(.+)")
 _SHARDED: Final = re.compile(rf"v[0-9]{{1,18}}(\.[0-9]{{1,9}}-[0-9]{{1,18}}){{0,{MAX_SHARDS_PER_TOKEN}}}")
 
 
@@ -56,6 +64,10 @@ class SessionToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def __str__(self) -> str:
         if not self.version and (not self.indexes or self.indexes[-1][0] == 0):
             return str(self.index_of(0))
+        if len(self.indexes) > MAX_PLAIN_SHARDS:
+            shards, indexes = zip(*self.indexes, strict=True)
+            gaps = [shard - previous for previous, shard in pairwise((0, *shards))]
+            return f"v{self.version}_{pack_numbers(gaps)}.{pack_numbers(indexes)}"
         return f"v{self.version}" + "".join([f".{shard}-{index}" for shard, index in self.indexes])
 
 
@@ -66,8 +78,36 @@ def parse_token(text: str) -> SessionToken:
     """Return the token that `text` represents. Raises `ValueError` if it is not a token."""
     if text.isascii() and text.isdigit() and len(text) <= 18:
         return SessionToken(0, ((0, int(text)),)) if int(text) else NO_TOKEN
+    if (packed := _PACKED.fullmatch(text)) is not None:
+        gaps, indexes = (unpack_numbers(part, MAX_SHARDS_PER_TOKEN) for part in packed[2].split(".", 1))
+        if sum(gaps) < 10**9 and max(indexes) < 10**18 and all(gaps[1:]):
+            return SessionToken(int(packed[1]), tuple(zip(accumulate(gaps), indexes, strict=True)))
     if _SHARDED.fullmatch(text) is None:
         raise ValueError(f"{text[:80]!r} is not a session token")
     version, *parts = text[1:].split(".")
     pairs = [part.partition("-") for part in parts]
     return NO_TOKEN.merge(SessionToken(int(version), tuple([(int(shard), int(index)) for shard, _, index in pairs])))
+
+
+def pack_numbers(numbers: Sequence[int]) -> str:
+    """Compress unsigned 64-bit numbers to URL-safe Base64. Bytes of equal significance are stored together."""
+    data = struct.pack(f"<{len(numbers)}Q", *numbers)
+    compressed = zlib.compress(b"".join([data[offset::8] for offset in range(8)]), wbits=-zlib.MAX_WBITS)
+    return base64.urlsafe_b64encode(compressed).decode().rstrip("=")
+
+
+def unpack_numbers(text: str, max_count: int) -> tuple[int, ...]:
+    """Reverse `pack_numbers`. Raises `ValueError` if the text is malformed or has more than `max_count` numbers."""
+    compressed = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+    stream = zlib.decompressobj(-zlib.MAX_WBITS)
+    try:
+        shuffled = stream.decompress(compressed, 8 * max_count + 1)
+    except zlib.error:
+        shuffled = b""
+    count, remainder = divmod(len(shuffled), 8)
+    if not count or remainder or not stream.eof or stream.unused_data:
+        raise ValueError(f"{text[:80]!r} is not part of a session token")
+    data = bytearray(len(shuffled))
+    for offset in range(8):
+        data[offset::8] = shuffled[offset * count : (offset + 1) * count]
+    return struct.unpack(f"<{count}Q", data)
