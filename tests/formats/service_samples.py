@@ -274,6 +274,7 @@ def cluster_commands(version: int) -> list[bytes]:
         cluster.SetLabels(3, incarnation_of(3), cluster.NodeLabels("host", "zone")),
         cluster.StartReshard(0, 7, "etcd", 2, 1, {0: (3,), 1: (4,)}),
         cluster.FinishSlotMove(SlotMove(2, 0, 1, 8192, 8200)),
+        cluster.CancelReshard(),
         cluster.SetLeaderZone("zone"),
         cluster.Drain(4),
         cluster.JoinDataNode(5, incarnation_of(5), address(5), ""),

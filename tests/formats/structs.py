@@ -568,10 +568,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     shard_map.SlotRange(start=1, end=2, shard=3),
     shard_map.SlotMove(version=1, source=2, target=3, start=4, end=5),
-    shard_map.ShardMap(groups={1: 2}, version=3, ranges=(shard_map.SlotRange(4, 5, 6),), target=()),
+    shard_map.ShardMap(groups={1: 2}, version=3, ranges=(shard_map.SlotRange(4, 5, 6),), target=(), is_cancelled=True),
     cluster_commands.StartReshard(
         map_version=1, directory_version=2, service="s3", shard_count=4, replica_count=5, placements={6: (7,)}
     ),
+    cluster_commands.CancelReshard(),
     cluster_commands.FinishSlotMove(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
     cluster_commands.PlaceShard(directory_version=1, shard=2, nodes=(3,), is_pinned=True),
     cluster_commands.Drain(node=1, is_draining=False),

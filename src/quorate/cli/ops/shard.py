@@ -33,6 +33,7 @@ EPILOG = """\b
 Examples:
   quorate shard list
   quorate shard reshard --shards 32       change the number of shards while clients keep running
+  quorate shard reshard --cancel          stop a reshard after its current batch of slots
   quorate shard move 3 --from 1 --to 5    move one replica of shard 3
   quorate shard rebalance --dry-run       show the moves that would even out the nodes
   quorate shard recover 1 2 --dry-run     show how shards would recover from the loss of nodes 1 and 2
@@ -145,7 +146,7 @@ class ShardAdmin:
         """Start a reshard, unless the same one is running or has finished."""
 
         def is_started(listing: ShardList) -> bool:
-            return shard_count == listing.final_shard_count() and replica_count in (None, listing.replica_count)
+            return _leads_to(listing, shard_count) and replica_count in (None, listing.replica_count)
 
         if not is_started(listing):
             try:
@@ -159,6 +160,14 @@ class ShardAdmin:
                     raise
         if listing.reshard is not None:
             click.echo(f"a reshard to {_count(shard_count, 'shard')} is already in progress")
+
+
+def _leads_to(listing: ShardList, shard_count: int) -> bool:
+    """Return whether the slots are, or will be, spread evenly over this number of shards."""
+    if listing.reshard is not None:
+        return listing.reshard.shard_count == shard_count and not listing.reshard.is_cancelled
+    counts = [shard.slot_count for shard in listing.shards]
+    return len(counts) == shard_count and max(counts) - min(counts) <= 1
 
 
 def reshard_progress(listing: ShardList) -> Remaining | None:
@@ -272,6 +281,7 @@ def list_shards(endpoints: Endpoints, as_json: bool) -> None:
     if (reshard := listing.reshard) is not None:
         target = _count(reshard.shard_count, "shard")
         notes.append(f"resharding to {target}: {reshard.moved_slots} of {reshard.total_slots} slots have moved")
+        notes += ["the reshard is cancelled, and ends after its current batch"] * reshard.is_cancelled
     if (recovery := listing.recovery) is not None and not recovery.is_finished:
         notes.append("a recovery of shards is in progress")
     click.echo("\n" + "\n".join(notes + _obstacles(listing)))
@@ -330,18 +340,34 @@ def _node_table(listing: ShardList) -> str:
     help="Replication factor: 3 replicas of each shard tolerate one failure, and 5 tolerate two.  "
     "[default: the current number, which is 3 at first]",
 )
+@click.option("--cancel", is_flag=True, help="Stop the reshard in progress after its current batch of slots.")
 @wait_options
 @endpoint_option
-def reshard(shards: int | None, replicas: int | None, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
+def reshard(
+    shards: int | None, replicas: int | None, cancel: bool, no_wait: bool, timeout_s: float, endpoints: Endpoints
+) -> None:
     """Change the number of shards, or of their replicas, while clients keep running.
 
     The cluster does the work, and continues after a restart. Run the same command again to follow it.
     """
+    if cancel:
+        if shards is not None or replicas is not None:
+            raise click.UsageError("--cancel cannot be combined with --shards or --replicas")
+        _run_change(
+            endpoints,
+            lambda admin, _: admin.request("reshard", {"cancel": True}),
+            lambda now: Remaining("finishing the current batch") if now.reshard and now.reshard.is_cancelled else None,
+            lambda now: f"the reshard was cancelled; the cluster has {_count(len(now.shards), 'shard')}",
+            None if no_wait else timeout_s,
+        )
+        return
     if shards is None and replicas is None:
         raise click.UsageError("pass --shards, --replicas or both")
 
     def describe(listing: ShardList) -> str:
         lines = [f"the cluster has {_count(len(listing.shards), 'shard')}"]
+        if shards is not None and not _leads_to(listing, shards):
+            raise CliError(f"the reshard was cancelled, or another one followed it; {lines[0]}.")
         if short := [shard for shard in listing.shards if len(shard.replicas) < (replicas or 0)]:
             lines.append(f"{_name_shards(short)} will reach {replicas} replicas once enough nodes can take one")
             lines += _node_obstacles(listing)

@@ -150,6 +150,7 @@ class ReshardStatus(msgspec.Struct, frozen=True):
     shard_count: int
     moved_slots: int
     total_slots: int
+    is_cancelled: bool = False
 
 
 class RecoveryStatus(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Handlers for the admin API's routes that list shards, reshard the objects service and move replicas.
 
     GET  /shards
-    POST /shards/reshard       {"shards": 32, "replicas": 3 | null}
+    POST /shards/reshard       {"shards": 32, "replicas": 3 | null} or {"cancel": true}
     POST /shards/move          {"shard": 3, "source": 1, "target": 5}
     POST /shards/rebalance     {"dry_run": false}
     POST /shards/drain         {"node": 4, "cancel": false}
@@ -41,8 +41,13 @@ RECOVERY_RISK: Final = (
 
 
 class _ReshardRequest(msgspec.Struct, forbid_unknown_fields=True):
-    shards: int
+    shards: int | None = None
     replicas: int | None = None
+    cancel: bool = False
+
+    def __post_init__(self) -> None:
+        if self.cancel == (self.shards is not None) or (self.cancel and self.replicas is not None):
+            raise ValueError("expected either `shards` with optional `replicas`, or `cancel`")
 
 
 class _MoveRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -136,6 +141,8 @@ class ShardRoutes:
 
     def _reshard(self, body: Body) -> Awaitable[Response]:
         request = parse_body(body, _ReshardRequest)
+        if request.shards is None:
+            return _respond(self._operations.cancel_reshard())
         return _respond(self._operations.reshard(request.shards, request.replicas))
 
     def _move(self, body: Body) -> Awaitable[Response]:

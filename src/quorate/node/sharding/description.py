@@ -49,7 +49,7 @@ def describe_placement(store: ClusterStore, first_group: int) -> ShardList:
     reshard = None
     if shard_map.target:
         shard_count, total = len({slot_range.shard for slot_range in shard_map.target}), state.reshard_slot_count
-        reshard = ReshardStatus(shard_count, total - remaining_slot_count(shard_map), total)
+        reshard = ReshardStatus(shard_count, total - remaining_slot_count(shard_map), total, shard_map.is_cancelled)
     replica_count = len(members) if state.shard_map is None else state.replica_count
     recovery = None
     if (latest := state.recovery) is not None:

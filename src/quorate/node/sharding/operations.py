@@ -15,7 +15,14 @@ from quorate.node.sharding.decisions import NodeHealth
 from quorate.node.sharding.recovery import CollectReports, RecoveryPlan, SilentSurvivorError, plan_recovery
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import ShardId
-from quorate.services.membership.commands import AnyCommand, Drain, InvalidChangeError, Rebalance, SetLeaderZone
+from quorate.services.membership.commands import (
+    AnyCommand,
+    CancelReshard,
+    Drain,
+    InvalidChangeError,
+    Rebalance,
+    SetLeaderZone,
+)
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
 from quorate.services.membership.placement import PlacementError, ReplicaMove
 from quorate.services.membership.sharding import STALE_PLAN
@@ -57,6 +64,10 @@ class ShardOperations:
         await self._submit(
             lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count)
         )
+
+    async def cancel_reshard(self) -> None:
+        """End the reshard in progress after its current batch. The slots that have moved stay where they are."""
+        await self._submit(lambda _: CancelReshard())
 
     async def move(self, shard: ShardId, source: int, target: int) -> None:
         """Start moving a shard's replica between two nodes. Automatic balancing skips the shard until `rebalance`."""

@@ -86,6 +86,8 @@ class ShardMap(msgspec.Struct, frozen=True, array_like=True):
     """Sorted ranges that cover all slots."""
     target: tuple[SlotRange, ...] = ()
     """The assignment that the reshard in progress will reach. It is empty if there is none."""
+    is_cancelled: bool = False
+    """Whether the next move ends the reshard. That move is empty unless its source has released slots already."""
 
     def owner(self, slot: int) -> ShardId:
         return _range_of(self.ranges, slot).shard
@@ -120,10 +122,14 @@ class ShardMap(msgspec.Struct, frozen=True, array_like=True):
 
     def with_move(self, move: SlotMove) -> ShardMap:
         """Return the map after a finished move. It has no `target` if that was the last one."""
+        if move.start == move.end:
+            return ShardMap(self.groups, move.version, self.ranges)
         before = [SlotRange(r.start, min(r.end, move.start), r.shard) for r in self.ranges if r.start < move.start]
         after = [SlotRange(max(r.start, move.end), r.end, r.shard) for r in self.ranges if r.end > move.end]
         ranges = _coalesce([*before, SlotRange(move.start, move.end, move.target), *after])
-        return ShardMap(self.groups, move.version, ranges, () if ranges == self.target else self.target)
+        return ShardMap(
+            self.groups, move.version, ranges, () if self.is_cancelled or ranges == self.target else self.target
+        )
 
 
 def balanced_ranges(ranges: Sequence[SlotRange], shards: Sequence[ShardId]) -> tuple[SlotRange, ...]:

@@ -223,8 +223,12 @@ class StartReshard(Command, frozen=True, tag="StartReshard"):
     """The nodes of each new shard, and in the first reshard also those of shard 0."""
 
 
+class CancelReshard(Command, frozen=True, tag="CancelReshard"):
+    """Makes the current batch of slots the last one of the reshard in progress."""
+
+
 class FinishSlotMove(Command, frozen=True, tag="FinishSlotMove"):
-    """Records that slots have moved, and drops the source's group if it owns no others. It is idempotent."""
+    """Records that slots have moved, and drops the shards that are left without slots. It is idempotent."""
 
     move: SlotMove
 
@@ -326,6 +330,7 @@ AnyCommand: TypeAlias = (
     | DropGroup
     | SetReplicas
     | StartReshard
+    | CancelReshard
     | FinishSlotMove
     | PlaceShard
     | Drain

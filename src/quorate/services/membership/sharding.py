@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from quorate.services.common.shard_map import FIRST_SHARD, MAX_SHARDS, ShardId, ShardMap, SlotSpans, balanced_ranges
 from quorate.services.membership.commands import (
+    CancelReshard,
     Drain,
     FinishSlotMove,
     InvalidChangeError,
@@ -137,7 +138,7 @@ def check_reshard(cluster: Cluster, service: str, shard_count: int) -> ShardMap:
         raise InvalidChangeError(
             f"a reshard to {len({slots.shard for slots in shard_map.target})} shards is already in progress, with "
             f"{remaining_slot_count(shard_map)} of {state.reshard_slot_count} slots left to move: follow it with "
-            "`quorate shard list`, and try again when it has finished"
+            "`quorate shard list`, and try again when it has finished, or after `quorate shard reshard --cancel`"
         )
     if ":" in records[0].protocol:
         raise InvalidChangeError(f"the protocol {records[0].protocol} has fixed quorum sizes, so it cannot be sharded")
@@ -187,6 +188,16 @@ class ShardingCommands:
             balanced=tuple(cluster.voters) if state.shard_map is None else state.balanced,
         )
 
+    def cancel_reshard(self, command: CancelReshard) -> None:
+        shard_map, registry = self._cluster.sharding.shard_map, self._cluster.group_registry
+        if shard_map is None or not shard_map.target:
+            raise InvalidChangeError("no reshard is in progress")
+        if self._cluster.sharding.active_recovery is not None:
+            raise InvalidChangeError(RECOVERY_IN_PROGRESS)
+        self._update(shard_map=replace(shard_map, is_cancelled=True))
+        # The map's next version belongs to the current batch, so the directory's version announces this change.
+        registry.directory = replace(registry.directory, version=registry.directory.version + 1)
+
     def finish_slot_move(self, command: FinishSlotMove) -> None:
         shard_map, move = self._require_map(), command.move
         if move.version <= shard_map.version:
@@ -195,18 +206,22 @@ class ShardingCommands:
             # The source would purge its rows, although the target may be about to lose them.
             raise InvalidChangeError(RECOVERY_IN_PROGRESS)
         expected = shard_map.next_move()
-        if expected is None or replace(move, end=expected.end) != expected or not move.start < move.end <= expected.end:
+        min_end = move.start if shard_map.is_cancelled else move.start + 1
+        if expected is None or replace(move, end=expected.end) != expected or not min_end <= move.end <= expected.end:
             raise InvalidChangeError(f"{move} does not begin the slot map's next move, which is {expected}")
         shard_map = shard_map.with_move(move)
-        if move.source == FIRST_SHARD or shard_map.slot_counts()[move.source]:
+        needed = {FIRST_SHARD, *(slots.shard for slots in (*shard_map.ranges, *shard_map.target))}
+        dropped = [group for shard, group in shard_map.groups.items() if shard not in needed]
+        if not dropped:
             self._update(shard_map=shard_map)
             return
-        # A shard releases a slot only once it has no locks, so no transaction can still need this group.
-        self._cluster.group_registry.remove_group(shard_map.groups[move.source])
-        groups = {shard: group for shard, group in shard_map.groups.items() if shard != move.source}
+        # A shard releases a slot only once it has no locks, so no transaction can still need these groups.
+        for group in dropped:
+            self._cluster.group_registry.remove_group(group)
+        groups = {shard: group for shard, group in shard_map.groups.items() if shard in needed}
         self._update(
             shard_map=replace(shard_map, groups=groups),
-            pinned=_without(self._cluster.sharding.pinned, move.source),
+            pinned=tuple(shard for shard in self._cluster.sharding.pinned if shard in needed),
             balanced=(),
         )
 

@@ -60,7 +60,7 @@ class _RepeatedRequest(Fault):
 
 
 class Reshard(_RepeatedRequest):
-    """A simulator fault that keeps changing the number of shards."""
+    """A simulator fault that keeps changing the number of shards, and cancels some of the changes."""
 
     name = "reshard"
     description = "the number of shards goes up and down, which moves slots (needs --shards)"
@@ -70,6 +70,10 @@ class Reshard(_RepeatedRequest):
         count = random.randint(1, world.cluster.settings.shards + MAX_EXTRA_SHARDS)
         on_success = partial(world.record_fault, injection, f"to {count} shards")
         world.shards.request(lambda operations: operations.reshard(count), on_success)
+        if random.random() < 0.3:
+            on_cancelled = partial(world.record_fault, injection, "is cancelled")
+            delay_s = random.choice([0.02, 0.1, 0.5]) * random.uniform(1, 3)
+            world.simulation.after(delay_s, world.shards.request, ShardOperations.cancel_reshard, on_cancelled)
 
 
 class Backup(_RepeatedRequest):

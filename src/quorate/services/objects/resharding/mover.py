@@ -166,11 +166,18 @@ class SlotMover:
 
     async def _try_release(self, index: SlotIndex, move: SlotMove) -> None:
         """Release the first slots of a move, or else do something that brings this closer."""
+        if self._locator.map.is_cancelled:
+            self._report(MoveObstacle.NONE, move)
+            if not await self._submit(Release(replace(move, end=move.start))):
+                await asyncio.sleep(RETRY_DELAY_S)
+            return
         store = self._store
         draining_count = store.ownership.count(move.start, move.end, SlotState.DRAINING)
         # A draining batch must not grow, because the additional slots may have new locks.
         batch = index.first_batch(replace(move, end=move.start + draining_count) if draining_count else move)
         obstacle = await self._offer(batch, index.quota_bytes(batch))
+        if self._can_abandon_batch():
+            return
         if obstacle is not MoveObstacle.NONE:
             self._report(obstacle, batch)
             if draining_count:
@@ -182,6 +189,8 @@ class SlotMover:
             has_copied = False
             for part in index.shared_parts(batch):
                 await self._send(part)
+                if self._can_abandon_batch():
+                    return  # The part may not have arrived.
                 has_copied = True
             if has_copied:
                 return  # That may have taken long, so the offer is out of date.
@@ -189,6 +198,9 @@ class SlotMover:
             self._report(MoveObstacle.NONE, batch)
         elif draining_count or await self._submit(Drain(batch)):
             await self._wait_for_locks(batch)
+
+    def _can_abandon_batch(self) -> bool:
+        return self._locator.map.is_cancelled and self._store.ownership.released is None
 
     async def _offer(self, batch: SlotMove, size_bytes: int) -> MoveObstacle:
         try:
@@ -214,7 +226,7 @@ class SlotMover:
     async def _complete(self, index: SlotIndex, batch: SlotMove) -> None:
         """Transfer released slots to the target, record that in the map, and purge them."""
         if self._locator.map.version < batch.version:
-            for part in index.parts(batch):
+            for part in index.parts(batch) if batch.start < batch.end else ():
                 await self._send(part)
             # The source may be dropped as soon as the map records its last move.
             self._counts["moved_slots"] += batch.end - batch.start
@@ -224,9 +236,11 @@ class SlotMover:
             await self._submit(index.next_purge(batch))
 
     async def _send(self, part: Adopt) -> None:
-        """Return once the target has applied a part, however long that takes."""
+        """Return once the target has applied a part, however long that takes, or the batch can be abandoned."""
         request = SubmitCommand(msgspec.msgpack.encode(part), _row_count(part))
         while True:
+            if self._can_abandon_batch():
+                return
             try:
                 async with asyncio.timeout(5 * PATIENCE_S if self._obstacle else PATIENCE_S):
                     outcome = await self._client.request(part.move.target, request)
@@ -261,7 +275,7 @@ class SlotMover:
             return
         self._obstacle, self._blocked_target = obstacle, move.target if obstacle else 0
         if obstacle is MoveObstacle.NONE:
-            _log.info("slots are moving from shard %d to shard %d again", move.source, move.target)
+            _log.info("the move of slots from shard %d to shard %d is no longer waiting", move.source, move.target)
         else:
             level = logging.INFO if obstacle is MoveObstacle.PURGE else logging.WARNING
             _log.log(level, "%s", obstacle.describe(move.source, move.target))

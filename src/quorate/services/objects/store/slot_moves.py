@@ -14,6 +14,9 @@ ranges and clock, with which the target rejects the same requests. The target ke
 fast clock would expire the target's results. Rows keep their revisions, and the target continues above the source's, so
 an object never has the same revision twice.
 
+A cancelled reshard ends with a `Release` of no slots, unless the source has released a batch already. That uses up the
+move's version, so a later leader that has not learned of the cancellation cannot release anything.
+
 Rows in slots that are not owned stay in the ordinary tables, and every reader checks ownership. A shard adopts nothing
 until it has purged, so a slot that returns never meets its old rows.
 
@@ -34,7 +37,6 @@ from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
     Adopt,
     CachedResult,
-    Drain,
     MoveCommand,
     StoredTask,
     object_slot,
@@ -85,7 +87,7 @@ def is_valid(command: MoveCommand, shard: ShardId) -> bool:
     move = command.move
     if not 0 <= move.start <= move.end <= SLOT_COUNT or move.source == move.target:
         return False
-    if move.start == move.end and not isinstance(command, Drain):
+    if move.start == move.end and isinstance(command, Adopt):
         return False
     if not isinstance(command, Adopt):
         return move.source == shard

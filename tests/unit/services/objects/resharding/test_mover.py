@@ -13,6 +13,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import MoveObstacle
+from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.resharding import slot_index
 from quorate.services.objects.store.commands import (
     Attempt,
@@ -196,3 +197,25 @@ def test_results_and_tasks_of_an_unsharded_store_are_resharded() -> None:
             submit(cluster, Postpone(key.decode(), 0), store.shard)
     cluster.wait_until(lambda: not any(len(store.tasks) for store in stores(cluster)))
     assert counts(cluster, [*ids]) == [21 if cell == MOVING[0] else 1 for cell in ids]
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_cancelled_reshard_starts_no_other_batch(is_blocked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = new_cluster()
+    for cell in CELLS:
+        cluster.add(0, cell, 1)
+    node, locator = cluster.nodes.nodes[0], cluster.frontend(0).locator
+    with monkeypatch.context() as patch:
+        patch.setattr(Quota, "has_room_for", lambda *_: not is_blocked)
+        cluster.start_reshard(8)
+        cluster.wait_until(lambda: source_stat(cluster, "move_obstacle" if is_blocked else "moved_slots") > 0)
+        cluster.run(0, node.shard_operations.cancel_reshard())
+        version = locator.map.version
+        cluster.wait_until(lambda: cluster.is_resharded(len(locator.map.groups)))
+    assert locator.map.version <= version + 1
+    assert len(locator.map.groups) in ([1] if is_blocked else range(2, 8))
+    assert [store.ownership.slot_count for store in stores(cluster)] == [*locator.map.slot_counts().values()]
+    assert {cluster.add(0, cell, 1).value for cell in CELLS} == {b"2"}
+    cluster.reshard(2)
+    assert {cluster.add(0, cell, 1).value for cell in CELLS} == {b"3"}
