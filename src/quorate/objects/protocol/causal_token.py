@@ -86,7 +86,7 @@ def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
     replicas = sorted({replica for part in contexts for replica in part.context.bounds})
     positions = {replica: position for position, replica in enumerate(replicas)}
     pieces = ["~", ".".join(replicas)]
-    if len(contexts) > MAX_PLAIN_RANGES and (packed := _pack_ranges(contexts, positions)):
+    if len(contexts) > MAX_PLAIN_RANGES and (packed := _pack_ranges(contexts, replicas)):
         return "".join([*pieces, "~_", packed])
     for part in contexts:
         pieces.append(f"~{part.start}-{part.end}")
@@ -139,53 +139,52 @@ def _parse_contexts(text: str) -> tuple[SlotContext, ...]:
     return tuple(parts[1:])
 
 
-def _pack_ranges(contexts: tuple[SlotContext, ...], positions: dict[str, int]) -> str:
+def _pack_ranges(contexts: tuple[SlotContext, ...], names: list[str]) -> str:
     """Return the ranges as five compressed columns, or an empty string if they are too large for `_unpack_ranges`.
 
-    The columns hold the distances between the ranges' edges, the number of replicas in each range, their positions,
-    their shapes, and their bounds. A shape is four times the number of stored bounds, plus 2 for a leading 0 and 1 for
-    a final `SEALED`. A replica has one counter for all slots, so a bound is stored as the zigzag-encoded difference
-    from that replica's previous one.
+    The first column holds the distances between the ranges' edges. The others describe one replica after another: the
+    number of its ranges, the gaps between them, and its shape and bounds in each. A shape is four times the number of
+    stored bounds, plus 2 for a leading 0 and 1 for a final `SEALED`. A replica has one counter for all slots, so a
+    bound is stored as the zigzag-encoded difference from the previous one.
     """
     edges = [0, *[edge for part in contexts for edge in (part.start, part.end)]]
-    replicas, shapes, differences, latest = [], [], [], dict.fromkeys(positions, 0)
-    for part in contexts:
-        for name, bounds in sorted(part.context.bounds.items()):
+    ranges_of: dict[str, list[int]] = {name: [] for name in names}
+    for index, part in enumerate(contexts):
+        for name in part.context.bounds:
+            ranges_of[name].append(index)
+    gaps, shapes, values = [], [], [0]
+    for name, indexes in ranges_of.items():
+        for previous, index in pairwise([0, *indexes]):
+            bounds = contexts[index].context.bounds[name]
             has_zero, is_sealed = int(bounds[0] == 0), int(bounds[-1] == SEALED)
             stored = bounds[has_zero : len(bounds) - is_sealed]
-            replicas.append(positions[name])
+            gaps.append(index - previous)
             shapes.append(4 * len(stored) + 2 * has_zero + is_sealed)
-            for bound in stored:
-                change, latest[name] = bound - latest[name], bound
-                differences.append(2 * change if change >= 0 else ~(2 * change))
-    sizes = [len(part.context.bounds) for part in contexts]
-    columns = [[b - a for a, b in pairwise(edges)], sizes, replicas, shapes, differences or [0]]
+            values += stored
+    sizes = [len(indexes) for indexes in ranges_of.values()]
+    differences = [2 * (b - a) if b >= a else 2 * (a - b) - 1 for a, b in pairwise(values)]
+    columns = [[b - a for a, b in pairwise(edges)], sizes, gaps, shapes, differences or [0]]
     return "" if max(map(len, columns)) > MAX_COLUMN_NUMBERS else ".".join(map(pack_numbers, columns))
 
 
 def _unpack_ranges(text: str, names: list[str]) -> tuple[SlotContext, ...]:
     """Reverse `_pack_ranges`. For malformed text, return no contexts or raise `ValueError`."""
-    distances, sizes, replicas, shapes, numbers = [
-        unpack_numbers(each, MAX_COLUMN_NUMBERS) for each in text.split(".", 4)
-    ]
-    if sum(sizes) != len(replicas) or max(replicas) >= len(names) or sum([each // 4 for each in shapes]) > len(numbers):
+    distances, sizes, gaps, shapes, numbers = [unpack_numbers(each, MAX_COLUMN_NUMBERS) for each in text.split(".", 4)]
+    edges = [*accumulate(distances)]
+    parts = [SlotContext(start, end, CausalContext({})) for start, end in zip(edges[::2], edges[1::2], strict=True)]
+    if not sum(sizes) == len(gaps) == len(shapes) or sum([shape // 4 for shape in shapes]) > len(numbers):
         return ()
-    edges, entries, differences = [*accumulate(distances)], zip(replicas, shapes, strict=True), iter(numbers)
-    parts, latest = [], [0] * len(names)
-    for start, end, size in zip(edges[::2], edges[1::2], sizes, strict=True):
-        context = CausalContext({})
-        for position, shape in islice(entries, size):
-            bounds = [0] if shape & 2 else []
-            for number in islice(differences, shape // 4):
-                latest[position] += ~(number // 2) if number % 2 else number // 2
-                bounds.append(latest[position])
-            intervals = context.bounds[names[position]] = (*bounds, SEALED) if shape & 1 else tuple(bounds)
-            if not _are_intervals(intervals) or intervals[0] < 0:
+    entries = zip(gaps, shapes, strict=True)
+    values = accumulate([~(number // 2) if number % 2 else number // 2 for number in numbers])
+    for name, size in zip(names, sizes, strict=True):
+        index = 0
+        for gap, shape in islice(entries, size):
+            index += gap
+            bounds = (0,) * (shape // 2 % 2) + tuple(islice(values, shape // 4)) + (SEALED,) * (shape % 2)
+            if index >= len(parts) or not _are_intervals(bounds) or bounds[0] < 0:
                 return ()
-        if not size or not start < end <= SLOT_COUNT:
-            return ()
-        parts.append(SlotContext(start, end, context))
-    return tuple(parts)
+            parts[index].context.bounds[name] = bounds
+    return tuple(parts) if all(part.context.bounds and part.start < part.end <= SLOT_COUNT for part in parts) else ()
 
 
 def _are_intervals(bounds: tuple[int, ...]) -> bool:

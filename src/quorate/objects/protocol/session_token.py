@@ -92,7 +92,12 @@ def parse_token(text: str) -> SessionToken:
 def pack_numbers(numbers: Sequence[int]) -> str:
     """Compress unsigned 64-bit numbers to URL-safe Base64. Bytes of equal significance are stored together."""
     data = struct.pack(f"<{len(numbers)}Q", *numbers)
-    compressed = zlib.compress(b"".join([data[offset::8] for offset in range(8)]), wbits=-zlib.MAX_WBITS)
+    stream, compressed = zlib.compressobj(wbits=-zlib.MAX_WBITS), b""
+    for offset in range(8):
+        compressed += stream.compress(data[offset::8])
+        if any(data[offset::8]):
+            compressed += stream.flush(zlib.Z_BLOCK)  # Each block has its own Huffman code.
+    compressed += stream.flush()
     return base64.urlsafe_b64encode(compressed).decode().rstrip("=")
 
 
