@@ -28,6 +28,7 @@ leader would. This voids the entries that the previous leader wrote after a gap,
 The node keeps every shard, and placement spreads them as members join. A source that lacks a shard is refused, unless
 it is a partial backup, whose omitted shards start empty. A survivor whose shards may not fit together is refused too
 (see `backup.shard_recovery`). The survivor's local logs (see `sharding.local_log`) are kept as they are.
+`backup.cluster_restore` divides a backup among several nodes instead.
 
 The node also gets a new incarnation, so that it cannot be mistaken for a member of the old cluster, and no former
 member can be mistaken for a member of the new one.
@@ -38,6 +39,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -54,11 +56,13 @@ from quorate.consensus.api.records import CompactedThrough, Entry, InvalidStateE
 from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.backup.shard_recovery import (
+    ShardSummary,
     describe_missing_shards,
     find_slot_problem,
     replace_omitted_shards,
     revision_bumps,
     shards_of,
+    summarize_shard,
 )
 from quorate.node.config.config import DEFAULT_REVISION_BUMP
 from quorate.node.config.protocols import (
@@ -79,7 +83,7 @@ from quorate.services.membership.commands import Member, Recover, encode
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
-from quorate.storage.backup import open_local_records, open_snapshots, prepare_staging, unpack
+from quorate.storage.backup import open_local_records, prepare_staging, snapshot_reader, unpack
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import (
@@ -92,6 +96,8 @@ from quorate.storage.rebuild import (
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from quorate.storage.wal.recovery import read_wal_contents
 
+MAX_REPLAYED_BYTES = 4 << 20
+"""The size of the local records that are in memory together while a backup is checked."""
 PARTIAL_TRANSACTIONS_WARNING = (
     "the logs of the shards may end at different moments, so a recent transaction may be applied on only some of its "
     "shards, which cannot be detected"
@@ -125,9 +131,28 @@ class LoadedStore:
     """One service's store, loaded offline from a data directory or backup for disaster recovery."""
 
     service: str
-    store: RestorableStore
+    load: Callable[[], RestorableStore]
+    """Returns the store. A backup's shard is read again by each call, so that only one is in memory at a time."""
     time_ms: int
     """The newest timestamp that the store has applied."""
+    shard: ShardSummary | None
+    """None unless the service has shards."""
+
+    @classmethod
+    def of(cls, service: str, store: RestorableStore, time_ms: int) -> LoadedStore:
+        """Return an instance that keeps the store in memory."""
+        return cls(service, lambda: store, time_ms, summarize_shard(store))
+
+    @property
+    def store(self) -> RestorableStore:
+        return self.load()
+
+    def prepare(self, revision_bump: int) -> RestorableStore:
+        """Return the store with which the new cluster starts."""
+        store = self.load()
+        store.cluster_format = format_version.NEWEST
+        store.prepare_restore(revision_bump)
+        return store
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +216,10 @@ class RecoverySource:
         """Return the highest version that any group has reached, or that the membership store tells it to reach."""
         targets = map(self.members.group_configuration_version, self.members.groups)
         return max([self.members.version, *targets, *(group.configuration.version for group in self.groups.values())])
+
+    def revision_bumps(self, revision_bump: int) -> dict[int, int]:
+        """Return the amount by which to advance the revision of each store."""
+        return revision_bumps(self.members, {group: each.shard for group, each in self.stores.items()}, revision_bump)
 
     def other_voters(self) -> list[NodeId]:
         """Return the other known voters of all groups. Writes that only they stored are lost."""
@@ -276,13 +305,13 @@ def load_data_dir(disk: Disk) -> RecoverySource:
         if service not in SERVICES or group not in (*source.groups, *source.members.groups):
             continue
         store, time_ms = SERVICES[service].create_store(shards.get(group, FIRST_SHARD)), 0
-        recovered, protocol = source.recovered.get(group, RecoveredState()), _protocol_of(source.records(), group)
+        recovered, protocol = source.recovered.get(group, RecoveredState()), protocol_of(source.records(), group)
         check_log(service, recovered, protocol, store)
         if (info := _base_snapshot(snapshots, group, recovered)) is not None:
             with closing(snapshots.open(info)) as chunks:
                 time_ms = load_snapshot(info.path, chunks, store).time_ms
         time_ms = apply_entries(store, effective_entries(recovered, protocol), time_ms)
-        stores[group] = LoadedStore(service, store, time_ms)
+        stores[group] = LoadedStore.of(service, store, time_ms)
     return replace(source, stores=stores)
 
 
@@ -293,7 +322,7 @@ def _create_store(service: str, shard: ShardId) -> RestorableStore:
 def inspect_backup(
     path: Path, create_store: Callable[[str, ShardId], RestorableStore] = _create_store
 ) -> RecoverySource:
-    """Verify a backup and load its snapshots. Nothing is written. The simulator passes its own `create_store`.
+    """Verify a backup and check that it loads. Nothing is written. The simulator passes its own `create_store`.
 
     Raises `RecoveryError`, `CorruptBackupError`, `UnknownFormatError`, `OSError`.
     """
@@ -301,37 +330,47 @@ def inspect_backup(
     groups: dict[int, SurvivingLogSummary] = {}
     stores: dict[int, LoadedStore] = {}
     members = ClusterStore()
-    with open_snapshots(path) as (info, read_chunks):
-        header = info.header
-        _require_cluster_group([backup_group.group for backup_group in info.groups])
-        members_header = load_snapshot(f"the snapshot of cluster in {path}", read_chunks(CLUSTER_GROUP), members)
-        included = [backup_group.group for backup_group in info.groups]
-        if missing := describe_missing_shards(members, [*included, *header.omitted_groups]):
-            raise RecoveryError(f"the backup lacks {missing}")
-        records, shards = group_records(members, header.protocol), shards_of(members)
-        for backup_group in info.groups:
-            group, description = backup_group.group, f"the snapshot of {backup_group.service} in {path}"
-            if members.directory.is_dropped(group):
-                continue  # The service was disabled while the backup was taken.
-            protocol = _protocol_of(records, group)
-            if group == CLUSTER_GROUP:
-                snapshot_header = members_header
-            elif backup_group.service in SERVICES:
-                store = create_store(backup_group.service, shards.get(group, FIRST_SHARD))
-                snapshot_header = load_snapshot(description, read_chunks(group), store)
-                stores[group] = LoadedStore(backup_group.service, store, snapshot_header.time_ms)
-            else:
-                with decoding(description):
-                    snapshot_header = decode_header(next(read_chunks(group), b""))
-            recovered[group] = RecoveredState(
-                None, CompactedThrough(backup_group.index, backup_group.term, snapshot_header.configuration)
-            )
-            groups[group] = _summarize_group(group, recovered[group], NO_CONFIGURATION, protocol)
+    info, read_chunks = snapshot_reader(path)
+    header = info.header
+    _require_cluster_group([backup_group.group for backup_group in info.groups])
+    members_header = load_snapshot(f"the snapshot of cluster in {path}", read_chunks(CLUSTER_GROUP), members)
+    included = [backup_group.group for backup_group in info.groups]
+    if missing := describe_missing_shards(members, [*included, *header.omitted_groups]):
+        raise RecoveryError(f"the backup lacks {missing}")
+    records, shards = group_records(members, header.protocol), shards_of(members)
+
+    def load_shard(group: int, description: str) -> RestorableStore:
+        store = create_store(records[group].service, shards[group])
+        load_snapshot(description, read_chunks(group), store)
+        return store
+
+    for backup_group in info.groups:
+        group, description = backup_group.group, f"the snapshot of {backup_group.service} in {path}"
+        if members.directory.is_dropped(group):
+            continue  # The service was disabled while the backup was taken.
+        protocol = protocol_of(records, group)
+        if group == CLUSTER_GROUP:
+            snapshot_header = members_header
+        elif backup_group.service in SERVICES:
+            store = create_store(backup_group.service, shards.get(group, FIRST_SHARD))
+            snapshot_header = load_snapshot(description, read_chunks(group), store)
+            stores[group] = LoadedStore.of(backup_group.service, store, snapshot_header.time_ms)
+            if group in shards:
+                stores[group] = replace(stores[group], load=partial(load_shard, group, description))
+        else:
+            with decoding(description):
+                snapshot_header = decode_header(next(read_chunks(group), b""))
+        recovered[group] = RecoveredState(
+            None, CompactedThrough(backup_group.index, backup_group.term, snapshot_header.configuration)
+        )
+        groups[group] = _summarize_group(group, recovered[group], NO_CONFIGURATION, protocol)
     for group, record in members.directory.groups.items():
         # The shard was omitted, or the service was enabled while the backup was taken.
         if group not in groups and record.service in SERVICES:
-            stores[group] = LoadedStore(record.service, create_store(record.service, shards.get(group, FIRST_SHARD)), 0)
-    replace_omitted_shards(members, _stores_of(stores), header.omitted_groups)
+            stores[group] = LoadedStore.of(
+                record.service, create_store(record.service, shards.get(group, FIRST_SHARD)), 0
+            )
+    replace_omitted_shards(members, lambda group: stores[group].store, header.omitted_groups)
     local_groups = tuple(group for group in info.local_bytes if not members.directory.is_dropped(group))
     _check_local_records(path, local_groups, records)
     source = RecoverySource(
@@ -346,10 +385,13 @@ def _check_local_records(path: Path, first_groups: Sequence[int], records: Mappi
         spec = SERVICES.get(records[group].service) if group in records else None
         if spec is None or not spec.is_sharded:
             raise RecoveryError(f"the backup has local records of group {group}, which is not a sharded service")
-        state = spec.create_local_state()
+        state, size_bytes = spec.create_local_state(), 0
         with open_local_records(path) as (_, read_records), decoding(f"the local records of {spec.name} in {path}"):
             for record in read_records(group):
                 state.replay(record)
+                size_bytes += len(record)
+                if size_bytes > MAX_REPLAYED_BYTES:
+                    state, size_bytes = spec.create_local_state(), 0
 
 
 async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, reason: str) -> RecoveryResult:
@@ -368,7 +410,7 @@ async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, 
     for group, recovered in (*source.recovered.items(), *source.local_logs.items()):
         if group not in source.stores and (info := _base_snapshot(snapshots, group, recovered)) is not None:
             with closing(snapshots.open(info)) as chunks:
-                staged.append(await _stage_snapshot(disk, group, info.index, info.term, info.service, chunks))
+                staged.append(await stage_snapshot(disk, group, info.index, info.term, info.service, chunks))
     return await _rebuild_data_dir(disk, source, options, reason, staged)
 
 
@@ -397,13 +439,13 @@ async def restore_store(
     prepare_staging(disk)
     protocol = format_protocols(parse_protocols(None, [service]))
     members, recovered = ClusterStore(), RecoveredState(None, CompactedThrough(1, 1))
-    cluster_protocol = _protocol_of(group_records(members, protocol), CLUSTER_GROUP)
+    cluster_protocol = protocol_of(group_records(members, protocol), CLUSTER_GROUP)
     groups = {CLUSTER_GROUP: _summarize_group(CLUSTER_GROUP, recovered, NO_CONFIGURATION, cluster_protocol)}
-    stores = {SERVICES[service].group_id: LoadedStore(service, store, 0)}
+    stores = {SERVICES[service].group_id: LoadedStore.of(service, store, 0)}
     source = RecoverySource(
         options.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores
     )
-    staged = await _stage_snapshot(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, _snapshot_chunks(members, 0, b""))
+    staged = await stage_snapshot(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, snapshot_chunks(members, 0, b""))
     return await _rebuild_data_dir(disk, source, options, reason, [staged])
 
 
@@ -412,7 +454,7 @@ async def stage_local_records(disk: Disk, first_group: int, records: Iterable[by
 
     A rebuild that is given the result creates a directory whose router replays these records. Raises `OSError`.
     """
-    return await _stage_snapshot(disk, local_group_of(first_group), 1, 0, LOCAL_SERVICE, records)
+    return await stage_snapshot(disk, local_group_of(first_group), 1, 0, LOCAL_SERVICE, records)
 
 
 def resume_recovery(disk: Disk) -> RecoveryResult | None:
@@ -475,7 +517,7 @@ def inspect_wal(disk: Disk) -> RecoverySource:
     groups = {}
     for group, recovered in logs.items():
         _base_snapshot(snapshots, group, recovered)
-        protocol, created_with = _protocol_of(records, group), records[group].initial_configuration
+        protocol, created_with = protocol_of(records, group), records[group].initial_configuration
         groups[group] = _summarize_group(group, recovered, created_with if created_with.voters else initial, protocol)
     return RecoverySource(
         identity.cluster,
@@ -501,13 +543,13 @@ def _require_cluster_group(groups: Collection[int]) -> None:
         raise RecoveryError("the membership is missing: there is no data for the cluster group")
 
 
-def _snapshot_chunks(store: Store, time_ms: int, configuration: bytes) -> Iterator[bytes]:
+def snapshot_chunks(store: Store, time_ms: int, configuration: bytes) -> Iterator[bytes]:
     yield msgspec.msgpack.encode(SnapshotHeader(time_ms, configuration, store.cluster_format))
     with closing(store.snapshot()) as chunks:
         yield from chunks
 
 
-async def _stage_snapshot(
+async def stage_snapshot(
     disk: Disk, group: int, index: int, term: int, service: str, chunks: Iterable[bytes]
 ) -> SnapshotInfo:
     """Write a snapshot to the staging directory. If that fails, everything staged so far is removed."""
@@ -529,16 +571,14 @@ async def _stage_stores(
 ) -> tuple[RecoverySource, list[SnapshotInfo]]:
     """Prepare and stage each loaded store. Return `source` with those logs replaced, and the new snapshots."""
     groups, recovered, staged = dict(source.groups), dict(source.recovered), []
-    bumps = revision_bumps(source.members, _stores_of(source.stores), revision_bump)
+    bumps = source.revision_bumps(revision_bump)
     for group_id, loaded in source.stores.items():
-        protocol = _protocol_of(source.records(), group_id)
+        protocol = protocol_of(source.records(), group_id)
         old = groups.get(group_id) or _summarize_group(group_id, RecoveredState(), NO_CONFIGURATION, protocol)
         index, term = max(old.last_index, 1) + revision_bump, max(old.term, 1)
         configuration = old.configuration.encode() if old.configuration.voters else b""
-        loaded.store.cluster_format = format_version.NEWEST
-        loaded.store.prepare_restore(bumps[group_id])
-        chunks = _snapshot_chunks(loaded.store, loaded.time_ms, configuration)
-        staged.append(await _stage_snapshot(disk, group_id, index, term, loaded.service, chunks))
+        chunks = snapshot_chunks(loaded.prepare(bumps[group_id]), loaded.time_ms, configuration)
+        staged.append(await stage_snapshot(disk, group_id, index, term, loaded.service, chunks))
         recovered[group_id] = RecoveredState(None, CompactedThrough(index, term, configuration))
         groups[group_id] = replace(old, snapshot_index=index, last_index=index, term=term, gaps=())
     return replace(source, groups=groups, recovered=recovered), staged
@@ -576,7 +616,7 @@ async def _rebuild_data_dir(
     return RecoveryResult(cluster, options.cluster_id, node, peer, identity.protocol, services, archive_dir)
 
 
-def _protocol_of(records: Mapping[int, GroupRecord], group: int) -> ConsensusProtocol:
+def protocol_of(records: Mapping[int, GroupRecord], group: int) -> ConsensusProtocol:
     protocol = PROTOCOLS.get(strip_quorum_sizes(records[group].protocol)) if group in records else None
     if protocol is None:
         raise RecoveryError(f"cannot determine the protocol of group {group}")
@@ -667,7 +707,7 @@ def _load_members(logs: Mapping[int, RecoveredState], protocol_spec: str, snapsh
     """
     _require_cluster_group(logs)
     store, recovered = ClusterStore(), logs[CLUSTER_GROUP]
-    protocol = _protocol_of(group_records(store, protocol_spec), CLUSTER_GROUP)
+    protocol = protocol_of(group_records(store, protocol_spec), CLUSTER_GROUP)
     check_log(CLUSTER_SERVICE, recovered, protocol, store)
     if (info := _base_snapshot(snapshots, CLUSTER_GROUP, recovered)) is not None:
         with closing(snapshots.open(info)) as chunks:

@@ -31,6 +31,7 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
+from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.api import Service
 from quorate.services.common.schema_registry import CodeRefusedError
 from quorate.services.config import ServiceContext
@@ -134,7 +135,7 @@ async def run_until_stopped(
         return _report_failure("cannot start", error)
     gc_scheduler = GcScheduler(node.prepare_for_pause)
     gc_scheduler.collect_all()
-    gc_task = asyncio.create_task(gc_scheduler.run())
+    gc_task = asyncio.create_task(_manage_memory(gc_scheduler, node))
     gc_task.add_done_callback(lambda task: task.cancelled() or task.result())
     # Until the node joins a cluster it has no client listeners, and `Node.start` logs what it is waiting for.
     served = {hosted.service.name: Address(hosted.host, hosted.port) for hosted in node.served()}
@@ -226,6 +227,10 @@ async def _stop_node(node: Node) -> int:
     except _SYSTEM_ERRORS as error:
         return _report_failure("cannot flush unacknowledged writes during shutdown", error)
     return EXIT_OK
+
+
+async def _manage_memory(scheduler: GcScheduler, node: Node) -> None:
+    await asyncio.gather(scheduler.run(), scheduler.release_after_shrinking(node.quotas.quota_of(SHARDED_SERVICE)))
 
 
 def _report_failure(context: str, error: BaseException) -> int:

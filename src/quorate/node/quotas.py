@@ -40,6 +40,7 @@ class QuotaTracker:
     def release(self, service: str) -> None:
         """Stop measuring a service that no longer runs on this node, so that its store can be freed."""
         self.quota_of(service).measure = lambda: 0
+        self.quota_of(service).repack = None
 
     def report(self) -> dict[str, QuotaReport]:
         """Return the report for the peers. It omits the services of which this node holds no replica."""

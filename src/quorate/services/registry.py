@@ -6,7 +6,7 @@ To add a service, write its package and add one entry here (docs/internals/add-a
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
@@ -19,6 +19,7 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 
 if TYPE_CHECKING:
     from quorate.services.api import RestorableStore, Service
+    from quorate.services.common.shard_map import ShardId, ShardMap
     from quorate.services.sharded import LocalState
 
 
@@ -103,6 +104,10 @@ class ServiceSpec:
         """Return the empty local state of a sharded service's router, for use outside a node."""
         state: LocalState = importlib.import_module(self.module).create_local_state()
         return state
+
+    def split_local_record(self, record: bytes, shard_map: ShardMap) -> Iterator[tuple[ShardId, bytes, int]]:
+        """Divide a backup's local record among the shards. Each part comes with the bytes of quota that it needs."""
+        yield from importlib.import_module(self.module).split_local_record(record, shard_map)
 
 
 _SPECS: Final = (

@@ -294,21 +294,25 @@ def inspect(path: Path) -> BackupInfo:
         return backup.verify()
 
 
-@contextmanager
-def open_snapshots(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Iterator[bytes]]]]:
-    """Verify a backup, and yield its description and a function that reads the slices of one group's snapshot.
+def snapshot_reader(path: Path) -> tuple[BackupInfo, Callable[[int], Iterator[bytes]]]:
+    """Verify a backup, and return its description and a function that reads the slices of one group's snapshot.
 
-    Raises `CorruptBackupError`, `UnknownFormatError` or `OSError`.
+    Both raise `CorruptBackupError`, `UnknownFormatError` or `OSError`.
     """
-    with _BackupFile(path) as backup:
-        info = backup.verify()
-        groups = {group.group: group for group in info.groups}
-        yield info, lambda group: backup.slices(groups[group])
+    with _BackupFile(path) as verified:
+        info = verified.verify()
+    groups = {group.group: group for group in info.groups}
+
+    def read(group: int) -> Iterator[bytes]:
+        with verified.reopen() as backup:
+            yield from backup.slices(groups[group])
+
+    return info, read
 
 
 @contextmanager
 def open_local_records(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Iterator[bytes]]]]:
-    """Like `open_snapshots`, but the function reads the local records of a service, given its first group."""
+    """Like `snapshot_reader`, but the function reads the local records of a service, given its first group."""
     with _BackupFile(path) as backup:
         yield backup.verify(), backup.local_records
 
@@ -363,6 +367,12 @@ class _BackupFile:
 
     def __exit__(self, *_: object) -> None:
         self._file.close()
+
+    def reopen(self) -> _BackupFile:
+        """Return another reader for the snapshots that `verify` has located."""
+        other = _BackupFile(self._path)
+        other._first_chunk_offsets = self._first_chunk_offsets
+        return other
 
     def verify(self) -> BackupInfo:
         """Check the structure and all checksums, including those inside the snapshots, and describe the backup."""

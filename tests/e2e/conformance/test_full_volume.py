@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate.services.registry import SERVICES
-from quorate.storage.backup import open_snapshots
+from quorate.storage.backup import snapshot_reader
 from tests.support.conformance.driver import Client, Refused, StartDriver
 from tests.support.conformance.drivers import running_drivers
 from tests.support.e2e.cluster import eventually
@@ -59,9 +59,9 @@ def test_full_volume_allows_a_backup_and_recovers_after_deletions(
 
     saved = driver.cluster.command("snapshot", "save", str(tmp_path / "backup.quorate"))
     assert saved.returncode == 0, saved.stderr
-    with open_snapshots(tmp_path / "backup.quorate") as (info, read_slices):
-        [group] = [group for group in info.groups if group.service == driver.service]
-        _, *chunks = read_slices(group.group)
+    info, read_slices = snapshot_reader(tmp_path / "backup.quorate")
+    [group] = [group for group in info.groups if group.service == driver.service]
+    _, *chunks = read_slices(group.group)
     loader = SERVICES[driver.service].create_store().restore()
     for chunk in chunks:
         loader.feed(chunk)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import secrets
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+import tomllib
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from textwrap import dedent
 from typing import TYPE_CHECKING
 
 import click
@@ -22,7 +25,15 @@ from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.cli.common.errors import CliError
 from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes, render_table
-from quorate.cli.ops.config_template import NodeSpec, default_template, read_template, render_node_config, start_command
+from quorate.cli.ops.config_template import (
+    NodeSpec,
+    Settings,
+    default_template,
+    listening_addresses,
+    read_template,
+    render_node_config,
+    start_command,
+)
 from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
 from quorate.cli.ops.migration import etcd_snapshot
 from quorate.cli.ops.migration.etcd_snapshot import is_etcd_file, load_etcd_file
@@ -30,6 +41,8 @@ from quorate.cli.ops.migration.zookeeper_data_dir import load_zookeeper_dir
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import NodeConfig, config_to_dict
+from quorate.node.config.protocols import strip_quorum_sizes
+from quorate.services.membership.commands import Member, NodeLabels
 from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 from quorate.storage.disk.fsync import restore_ownership, sync_directory
 from quorate.storage.s3 import S3Client, S3Error, is_url
@@ -373,6 +386,22 @@ class ImportedStore:
     store: RestorableStore
 
 
+def _parse_members(
+    context: click.Context, option: click.Parameter, values: Sequence[str]
+) -> list[tuple[Member, NodeLabels]]:
+    members = []
+    for value in values:
+        if not re.fullmatch(r"[0-9]+=[^,]+(,role=(core|data)|,(zone|host)=[\w.-]{1,63})*", value, re.ASCII):
+            raise click.BadParameter(f"expected ID=HOST:PORT[,role=data][,zone=NAME][,host=NAME], not {value!r}")
+        (node, address), *pairs = [part.partition("=")[::2] for part in value.split(",")]
+        node_id, peer = NODE_ID_TYPE.convert(node, option, context), parse_peer_address(context, option, address)
+        labels = dict(pairs)
+        is_data_node = labels.pop("role", "core") == "data"
+        member = Member(node_id, str(peer), "", secrets.token_hex(16), voter=True, is_data_node=is_data_node)
+        members.append((member, NodeLabels(**labels)))
+    return members
+
+
 @snapshot.command(
     epilog="""\b
 Examples:
@@ -387,6 +416,9 @@ fencing tokens never go backwards.
 
 The new cluster has one node and a new ID, so nodes of the old cluster cannot join it with their data. Start that
 node, and then add more with `quorate member add`.
+
+If the shards do not fit on one node, list all new nodes with --member. DIR then receives a data directory and a
+configuration file for each of them.
 """
 )
 @click.argument("location", metavar="FILE", type=click.Path())
@@ -397,13 +429,21 @@ node, and then add more with `quorate member add`.
     metavar="DIR",
     help="Data directory of the new node. Must be new or empty.",
 )
-@click.option("--node", "node_id", required=True, type=NODE_ID_TYPE, metavar="ID", help="ID of the new node.")
+@click.option("--node", "node_id", type=NODE_ID_TYPE, metavar="ID", help="ID of the new node.")
 @click.option(
     "--peer",
-    required=True,
-    callback=parse_peer_address,
+    callback=lambda context, option, value: None if value is None else parse_peer_address(context, option, value),
     metavar="HOST:PORT",
     help="Address at which other nodes will reach the new node.",
+)
+@click.option(
+    "--member",
+    "members",
+    multiple=True,
+    callback=_parse_members,
+    metavar="ID=HOST:PORT[,...]",
+    help="Divide a sharded backup among several nodes, in place of --node and --peer. Repeat it for each node. The "
+    "address may be followed by `,role=data`, `,zone=NAME` and `,host=NAME`.",
 )
 @click.option(
     "--cluster",
@@ -424,8 +464,9 @@ node, and then add more with `quorate member add`.
 def restore(
     location: str,
     data: Path,
-    node_id: int,
-    peer: Address,
+    node_id: int | None,
+    peer: Address | None,
+    members: list[tuple[Member, NodeLabels]],
     cluster: str | None,
     is_partial: bool,
     skip_hash_check: bool,
@@ -434,8 +475,10 @@ def restore(
     s3_endpoint: str,
     revision_bump: int,
 ) -> None:
-    """Restore a backup as a new one-node cluster."""
-    template = None if config is None else read_template(config, node_id)
+    """Restore a backup as a new cluster."""
+    if {node_id is None, peer is None} != {bool(members)}:
+        raise click.UsageError("pass either --node and --peer, or --member for each node")
+    template = None if config is None else read_template(config, members[0][0].node if members else node_id)
     if template is not None:
         s3_endpoint = s3_endpoint or template.backup.s3_endpoint
     with _local_file(location, s3_endpoint) as file:
@@ -453,9 +496,84 @@ def restore(
             if info.header.omitted_groups and not is_partial:
                 raise CliError(f"{describe_partial(info)}. Use another backup, or accept the loss with --partial.")
         if isinstance(source, ImportedStore):
+            if members:
+                raise click.UsageError(f"--member needs a backup of a sharded cluster, not this {source.kind}")
             cluster = cluster or source.service
+        elif members:
+            click.echo(
+                _restore_members(file, data, source, members, cluster or source.cluster, template, revision_bump)
+            )
+            return
         options = create_recovery_options(node_id, peer, revision_bump, cluster)
         click.echo(run_restore(location, file, data, options, source, template))
+
+
+def _restore_members(
+    file: Path,
+    directory: Path,
+    source: RecoverySource,
+    members: Sequence[tuple[Member, NodeLabels]],
+    name: str,
+    template: NodeConfig | None,
+    revision_bump: int,
+) -> str:
+    """Write a data directory and a configuration for each member, and return the instructions. Raises `CliError`."""
+    from quorate.node.backup.cluster_restore import plan_cluster, restore_cluster
+    from quorate.node.disaster_recovery import RecoveryError
+    from quorate.storage.backup import CorruptBackupError, DataDirNotEmptyError
+    from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
+
+    require_empty_target(directory)
+    labels = {member.node: each for member, each in members}
+    quota_bytes = None if template is None else template.limits.quota_bytes
+    try:
+        with spinner(sys.stderr, f"restoring to {directory} ..."), ExitStack() as stack:
+            plan, sizes = plan_cluster(file, source, secrets.token_hex(16), [member for member, _ in members], labels)
+            fullest = max(sizes, key=sizes.__getitem__)
+            if quota_bytes is not None and sizes[fullest] >= quota_bytes:
+                raise CliError(
+                    f"node {fullest} would hold {format_bytes(sizes[fullest])}, but limits.quota_bytes is "
+                    f"{format_bytes(quota_bytes)}; nothing was written. List more members, or raise the quota."
+                )
+            stack.enter_context(restore_ownership(directory))
+            disks = {node: stack.enter_context(closing(PosixDisk(directory / f"node-{node}"))) for node in sizes}
+            asyncio.run(restore_cluster(disks, file, source, plan, name, revision_bump))
+            settings = _write_configs(directory, source, plan, name, template)
+    except (RecoveryError, CorruptBackupError, DataDirNotEmptyError, DataDirInUseError, OSError) as error:
+        raise CliError(f"cannot restore to {directory}: {error}") from error
+    rows = [
+        [str(node), "data" if member.is_data_node else "core", member.address, format_bytes(sizes[node])]
+        for node, member in plan.members.items()
+    ]
+    note = "" if template else "\nWARNING: without --config, the files lack the old nodes' access control and limits."
+    return f"""\
+restored cluster {name} to {directory}, with the new id {plan.cluster_id}
+
+{render_table(["node", "role", "peer", "quota needed"], rows)}
+
+{describe_bump(source.services(), revision_bump)}\
+Move each directory node-ID and its node-ID.toml to that node's machine, and keep no copy of the directory.
+Check the paths in the file, and start the node with: {start_command(source.services(), settings)}{note}
+
+Outbound HTTP requests are PAUSED. If this cluster replaces the original one, run: quorate task resume-outbound"""
+
+
+def _write_configs(
+    directory: Path, source: RecoverySource, plan: ClusterStore, name: str, template: NodeConfig | None
+) -> Settings:
+    """Write the configuration file of each restored member, and return the last one's settings."""
+    peers = {node: parse_address(member.address) for node, member in plan.members.items()}
+    in_use, protocol = [*peers.values()], strip_quorum_sizes(source.protocol)
+    for node, member in plan.members.items():
+        data_dir, labels = directory.absolute() / f"node-{node}", plan.sharding.labels[node]
+        spec = NodeSpec(name, node, str(data_dir), protocol, source.services(), peers)
+        base = default_template(spec) if template is None else config_to_dict(template)
+        settings = tomllib.loads(render_node_config(spec, base, in_use))
+        settings["role"] = "data" if member.is_data_node else "core"
+        settings.setdefault("placement", {}).update(host=labels.host, zone=labels.zone)
+        data_dir.with_suffix(".toml").write_text(dedent(render_node_config(spec, settings)) + "\n", encoding="utf-8")
+        in_use += listening_addresses(settings)
+    return settings
 
 
 def require_empty_target(data_dir: Path) -> None:

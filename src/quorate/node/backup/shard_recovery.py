@@ -8,8 +8,8 @@ decision once all participants have resolved, so the operator has to accept the 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
@@ -37,9 +37,23 @@ class _ShardStore(Protocol):
     @property
     def ownership(self) -> _Ownership: ...
 
+    def memory_bytes(self) -> int: ...
+
     def take_over(self, shard_map: ShardMap) -> None: ...
 
     def skip_move(self, move: SlotMove) -> None: ...
+
+
+class ShardSummary(NamedTuple):
+    """The facts about a shard that a restore needs while the shard is not in memory."""
+
+    revision: int
+    memory_bytes: int
+
+
+def summarize_shard(store: object) -> ShardSummary | None:
+    """Return None if the store is not that of a sharded service."""
+    return ShardSummary(store.revision, store.memory_bytes()) if isinstance(store, _ShardStore) else None
 
 
 def shards_of(members: ClusterStore) -> dict[int, ShardId]:
@@ -73,38 +87,40 @@ def find_slot_problem(members: ClusterStore, stores: Mapping[int, RestorableStor
     return None
 
 
-def replace_omitted_shards(
-    members: ClusterStore, stores: Mapping[int, RestorableStore], omitted: Collection[int]
-) -> None:
+def replace_omitted_shards(members: ClusterStore, load: Callable[[int], object], omitted: Collection[int]) -> None:
     """Give the empty stores of the groups that a partial backup omits their slots, so that each slot has one owner.
 
     The map may not have recorded the latest move yet. A source that is in the backup still has that move's rows, and
     sends them again. If only the target is in the backup and has adopted the slots, the empty source gives them up.
     """
     shard_map = members.shard_map or ShardMap({})
-    by_shard: dict[ShardId, _ShardStore] = {}
+
+    def store_of(shard: ShardId) -> _ShardStore:
+        store = load(shard_map.groups[shard])
+        assert isinstance(store, _ShardStore)
+        return store
+
     for shard, group in shard_map.groups.items():
-        store: object = stores.get(group)
-        if isinstance(store, _ShardStore):
-            by_shard[shard] = store
-            if group in omitted:
-                store.take_over(shard_map)
+        if group in omitted:
+            store_of(shard).take_over(shard_map)
     move = shard_map.next_move()
     if move is not None and shard_map.groups[move.source] in omitted:
-        adopter = by_shard[move.target].ownership
+        adopter = store_of(move.target).ownership
         if adopter.version == move.version:
             adopted_end = next(end for start, end, _ in adopter.ranges() if start <= move.start < end)
-            by_shard[move.source].skip_move(replace(move, end=min(adopted_end, move.end)))
+            store_of(move.source).skip_move(replace(move, end=min(adopted_end, move.end)))
 
 
-def revision_bumps(members: ClusterStore, stores: Mapping[int, RestorableStore], revision_bump: int) -> dict[int, int]:
+def revision_bumps(
+    members: ClusterStore, stores: Mapping[int, ShardSummary | None], revision_bump: int
+) -> dict[int, int]:
     """Return the amount by which to advance each group's revision.
 
     All shards advance past the highest revision of any, because a lost slot move may have taken an object there. The
     revisions of a shard that a partial backup omits are unknown, but they jumped if that shard was ever recovered.
     """
     bumps = dict.fromkeys(stores, revision_bump)
-    revisions = {group: store.revision for group, store in stores.items() if isinstance(store, _ShardStore)}
+    revisions = {group: store.revision for group, store in stores.items() if store is not None}
     if revision_bump:
         jumps = [replica_set.epoch.first_index for replica_set in replica_sets(members).values() if replica_set.epoch]
         for group, revision in revisions.items():

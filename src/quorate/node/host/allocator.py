@@ -33,11 +33,14 @@ class HeapTrimmer:
 
     def trim_if_grown(self) -> None:
         if read_anonymous_bytes() > TRIM_GROWTH * self._trimmed_bytes:
-            with suppress(ImportError, AttributeError):  # Python may be built without ctypes, or not on glibc.
-                import ctypes
+            self.trim()
 
-                ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
-            self._trimmed_bytes = read_anonymous_bytes()
+    def trim(self) -> None:
+        with suppress(ImportError, AttributeError):  # Python may be built without ctypes, or not on glibc.
+            import ctypes
+
+            ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+        self._trimmed_bytes = read_anonymous_bytes()
 
 
 def tune_allocator() -> None:

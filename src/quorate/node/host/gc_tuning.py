@@ -26,6 +26,7 @@ from typing import Final
 
 from quorate.common.runtime.interpreter import is_tested_interpreter
 from quorate.node.host.allocator import HeapTrimmer
+from quorate.services.common.quota import StorageQuota
 
 GEN0_THRESHOLD: Final = 25_000
 GEN1_THRESHOLD: Final = 2
@@ -42,6 +43,8 @@ LONG_PAUSE_S: Final = 0.1
 MIN_HEAP_GROWTH: Final = 1.1
 MAX_POSTPONEMENT_S: Final = 86_400.0
 """A collection that takes `LONG_PAUSE_S` waits until the number of objects has grown by that factor, or this long."""
+MIN_RELEASED_BYTES: Final = 8 << 20
+"""Memory is returned to the kernel after a service's data has shrunk by this much, and by a quarter."""
 
 
 def tune_collector() -> None:
@@ -93,6 +96,27 @@ class GcScheduler:
                 last_old_s = loop.time()
             else:
                 collect_young_if_large()
+
+    async def release_after_shrinking(self, quota: StorageQuota) -> None:
+        """Return memory to the kernel whenever much data has left the node, as in a reshard. Runs until cancelled.
+
+        The remaining rows are scattered over the pages, a deleted replica is a frozen cycle, and glibc keeps its free
+        pages. `run` deals with the last two only when the process grows.
+        """
+        peak_bytes = used_bytes = quota.measure()
+        while True:
+            await asyncio.sleep(OLD_INTERVAL_S)
+            previous_bytes, used_bytes = used_bytes, quota.measure()
+            peak_bytes = max(peak_bytes, used_bytes)
+            has_settled = previous_bytes - used_bytes < MIN_RELEASED_BYTES // 16
+            if has_settled and peak_bytes - used_bytes >= max(MIN_RELEASED_BYTES, peak_bytes // 4):
+                if quota.repack is not None:
+                    await quota.repack()
+                await self._before_pause(self._full_pause_s)
+                self.collect_all()
+                self._trimmer.trim()
+                peak_bytes = used_bytes
+                await asyncio.sleep(self._full_interval_s() / 4)
 
     def collect_unfrozen(self) -> None:
         """Free the cycles that are not frozen, and freeze the survivors if they make this slow."""

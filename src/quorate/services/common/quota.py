@@ -7,7 +7,7 @@ may differ between nodes and may have changed when the log is replayed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final, TypeVar, cast
 
 MAX_DEFAULT_QUOTA_BYTES: Final = 2 << 30
@@ -36,6 +36,8 @@ class StorageQuota:
         """The connected nodes that have reached their own quota. With shards, they hold other data than this node."""
         self.measure: Callable[[], int] = lambda: 0
         """Returns the usage in bytes. The data must need less than twice as much memory, whatever its shape."""
+        self.repack: Callable[[], Awaitable[None]] | None = None
+        """Moves the data together in memory. The node calls it after the usage has fallen."""
 
     def is_reached(self) -> bool:
         return self.measure() >= self.limit_bytes

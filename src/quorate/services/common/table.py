@@ -11,6 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeAlias
 from zlib import crc32
 
+import msgspec
+
+from quorate.services.common.quota import shrink
 from quorate.services.common.sorted_keys import SortedKeys
 
 Row: TypeAlias = tuple[int, bytes]
@@ -26,6 +29,8 @@ ROW_OVERHEAD_BYTES: Final = 300
 """The memory that a row uses in addition to its key and data. It measures 200 to 250 bytes."""
 BUCKET_COUNT: Final = 64
 """Rows are spread over this many dicts by `crc32(key)`, so resizing one causes only a short stall at a million rows."""
+
+_decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[bytes, tuple[int, bytes]]]).decode
 
 
 class Table:
@@ -125,6 +130,29 @@ class Table:
             self.size_bytes += len(data)
             self.key_bytes += len(key)
         self._keys.add_all(sorted(key for key, _, _ in rows))
+
+    def repack(self) -> Iterator[int]:
+        """Replace each row with a copy, and yield the work of each step. The table may change in between.
+
+        After most rows were deleted, the remaining ones keep nearly every page of memory in use. The first pass gathers
+        them in a few of Python's memory pools, and the second gathers those in a few arenas, so that the rest is freed.
+        """
+        for _ in range(2):
+            for start, end in self.ranges():
+                keys = self._keys.take(start, end, CHUNK_ROWS)
+                rows = [(key, self._buckets[crc32(key) % BUCKET_COUNT].pop(key)) for key in keys]
+                copies = _decode_rows(msgspec.msgpack.encode(rows))
+                self._keys.remove_all(keys)
+                self._keys.add_all([key for key, _ in copies])
+                for key, row in copies:
+                    self._buckets[crc32(key) % BUCKET_COUNT][key] = row
+                # Fill the interpreter's free list of pairs. Otherwise the next copies would reuse the old rows' tuples.
+                [(number, number) for number in range(2_000)].clear()
+                rows.clear()
+                yield 4 * len(keys) + 100
+        for number in range(BUCKET_COUNT):
+            self._buckets[number] = shrink(self._buckets[number])
+            yield len(self._buckets[number]) // 50
 
     def _save_preimage(self, key: bytes, old_row: Row | None) -> None:
         assert self._preimages is not None

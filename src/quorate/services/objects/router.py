@@ -25,6 +25,7 @@ from typing import Final, Literal, Protocol
 
 import msgspec
 
+from quorate.common.runtime.scheduler import Priority
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import SchemaCheck, SchemaStatus
 from quorate.objects.protocol.indexes import Query
@@ -152,6 +153,7 @@ class ObjectsRouter:
         self.eventual: Final = Coordinator(host, config, self._worker)
         self.local_state: Final = self.eventual.table
         config.quota.measure = self._used_bytes
+        config.quota.repack = self._repack
         self._register_handlers()
         self.listener: Final = create_listener(self, config)
 
@@ -435,6 +437,10 @@ class ObjectsRouter:
             for peer in self._context.config.quota.full_peers
             if any(peer in host.replicas(shard) for shard in self.locator.map.groups if shard not in self.shards)
         ]
+
+    async def _repack(self) -> None:
+        for shard in [*self.shards.values()]:
+            await self._context.config.scheduler.run(shard.store.repack(), Priority.BACKGROUND)
 
     def _used_bytes(self) -> int:
         return sum([shard.quota.used_bytes() for shard in self.shards.values()]) + self.local_state.used_bytes

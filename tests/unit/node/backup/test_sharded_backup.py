@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from quorate.cli.ops.snapshot import backup_to_dict, describe_backup, snapshot
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.net.http1.messages import StreamingResponse
-from quorate.node.backup.shard_recovery import find_slot_problem, replace_omitted_shards, revision_bumps
+from quorate.node.backup.shard_recovery import ShardSummary, find_slot_problem, replace_omitted_shards, revision_bumps
 from quorate.node.disaster_recovery import (
     RecoveryError,
     RecoveryOptions,
@@ -301,7 +301,7 @@ def test_omitted_source_of_a_slot_move_owns_only_the_slots_that_were_not_adopted
     members.sharding = ShardingState(shard_map=shard_map)
     if adopted_count:
         target.ownership.adopt(SlotMove(2, 0, 1, 0, adopted_count))
-    replace_omitted_shards(members, {5: source, 6: target}, [5])
+    replace_omitted_shards(members, {5: source, 6: target}.get, [5])
     assert [(start, end) for start, end, _ in source.ownership.ranges()] == [(adopted_count, SLOT_COUNT)]
 
 
@@ -312,7 +312,7 @@ def test_restore_advances_past_the_revisions_of_an_omitted_shard_that_was_once_r
     members.group_registry.reset(
         GroupDirectory(1, groups={1: GroupRecord(1, "objects", "raft", replica_set=replica_set)}), {}
     )
-    assert revision_bumps(members, {1: ObjectsStore()}, 100) == {1: 5100}
+    assert revision_bumps(members, {1: ShardSummary(0, 0)}, 100) == {1: 5100}
 
 
 def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:

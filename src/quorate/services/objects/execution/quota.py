@@ -20,10 +20,7 @@ import msgspec
 from quorate.services.common.quota import StorageQuota
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Table
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, time_prefix
-from quorate.services.objects.store.store import RESULT_RETENTION_MS, ObjectsStore
-
-TASK_INDEX_BYTES: Final = 400
-"""The memory of a task's entries in the `TaskIndex`, without the names and keys in them."""
+from quorate.services.objects.store.store import RESULT_RETENTION_MS, TASK_INDEX_BYTES, ObjectsStore
 
 
 def opaque_key_bytes(store: ObjectsStore) -> int:

@@ -31,6 +31,7 @@ from zlib import crc32
 import msgspec
 
 from quorate.common.runtime import format_version
+from quorate.common.runtime.steps import Steps
 from quorate.objects.protocol.indexes import INDEXED_HEADER, decode_entries, encoded_entries
 from quorate.objects.protocol.schema_parts import SchemaPart
 from quorate.objects.protocol.slots import SLOT_COUNT
@@ -98,6 +99,8 @@ from quorate.services.objects.store.two_phase import Decision, Decisions, Prepar
 MAX_STATE_BYTES: Final = 1 << 20
 MAX_COMMIT_BYTES: Final = 4 << 20
 """The limit on the combined size of a commit's states, results and task bodies."""
+TASK_INDEX_BYTES: Final = 400
+"""The memory of a task's entries in the `TaskIndex`, without the names and keys in them."""
 RESULT_RETENTION_MS: Final = 60_000
 """How long after its timestamp a request id is accepted and its result is kept."""
 MAX_CLOCK_SKEW_MS: Final = 86_400_000
@@ -707,6 +710,17 @@ class ObjectsStore:
         return task is not None and task.role is TaskRole.MARKED
 
     # --- snapshots and checksums -----------------------------------------------------------------------
+
+    def memory_bytes(self) -> int:
+        """Return the estimated memory of all rows and indexes."""
+        size_bytes = sum([table.memory_bytes() for table in self._tables()]) + self.indexes.memory_bytes
+        # The task index repeats parts of each row, so its data counts one and a half times.
+        return size_bytes + self.tasks.rows.size_bytes // 2 + TASK_INDEX_BYTES * len(self.tasks.rows)
+
+    def repack(self) -> Steps[None]:
+        """Run `Table.repack` on all tables, which does not change the state."""
+        for table in self._tables():
+            yield from table.repack()
 
     def _tables(self) -> tuple[Table, ...]:
         return (
