@@ -78,7 +78,7 @@ def test_backup_larger_than_the_quota_is_divided_among_nodes(
 
 
 def test_reshard_frees_the_memory_of_the_source(make_cluster: MakeCluster) -> None:
-    settings = {**SETTINGS, "limits": {"quota_bytes": 64 << 20}, "storage": {"snapshot_threshold_bytes": 1 << 20}}
+    settings = {**SETTINGS, "limits": {"quota_bytes": 64 << 20}}
     cluster = make_cluster(1, settings, services=["objects"]).start()
     [source] = cluster.nodes
     with connect(cluster) as objects:

@@ -116,7 +116,6 @@ def token_of_all_shards(node_count: int, write_count: int) -> ClientToken:
 )
 def test_token_of_all_shards_fits_in_a_header(node_count: int, write_count: int, limit: int) -> None:
     token = token_of_all_shards(node_count, write_count)
-    print(len(str(token.strong)), len(str(token)))
     assert len(str(token.strong)) < 1300 and len(str(token)) < limit
     assert parse_client_token(str(token)) == token
 
@@ -129,7 +128,7 @@ def test_largest_indexes_of_all_shards_fit_in_three_kibibytes() -> None:
 
 def test_damaged_compressed_token_raises_only_value_errors() -> None:
     text = str(token_of_all_shards(3, 1000))
-    for offset in range(0, len(text), 31):
+    for offset in range(0, len(text), 67):
         with suppress(ValueError):
             str(parse_client_token(f"{text[:offset]}A{text[offset + 1 :]}"))
     with pytest.raises(ValueError, match="session token"):

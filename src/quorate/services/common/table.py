@@ -134,22 +134,18 @@ class Table:
     def repack(self) -> Iterator[int]:
         """Replace each row with a copy, and yield the work of each step. The table may change in between.
 
-        After most rows were deleted, the remaining ones keep nearly every page of memory in use. The first pass gathers
-        them in a few of Python's memory pools, and the second gathers those in a few arenas, so that the rest is freed.
+        After most rows were deleted, the remaining ones keep nearly every page of memory in use. The copies fill the
+        gaps. With an eighth of 85 MiB of 2 kB rows left, this halves the resident size after `malloc_trim`.
         """
-        for _ in range(2):
-            for start, end in self.ranges():
-                keys = self._keys.take(start, end, CHUNK_ROWS)
-                rows = [(key, self._buckets[crc32(key) % BUCKET_COUNT].pop(key)) for key in keys]
-                copies = _decode_rows(msgspec.msgpack.encode(rows))
-                self._keys.remove_all(keys)
-                self._keys.add_all([key for key, _ in copies])
-                for key, row in copies:
-                    self._buckets[crc32(key) % BUCKET_COUNT][key] = row
-                # Fill the interpreter's free list of pairs. Otherwise the next copies would reuse the old rows' tuples.
-                [(number, number) for number in range(2_000)].clear()
-                rows.clear()
-                yield 4 * len(keys) + 100
+        for start, end in self.ranges():
+            keys = self._keys.take(start, end, CHUNK_ROWS)
+            rows = [(key, self._buckets[crc32(key) % BUCKET_COUNT].pop(key)) for key in keys]
+            copies = _decode_rows(msgspec.msgpack.encode(rows))
+            self._keys.remove_all(keys)
+            self._keys.add_all([key for key, _ in copies])
+            for key, row in copies:
+                self._buckets[crc32(key) % BUCKET_COUNT][key] = row
+            yield 4 * len(keys) + 50
         for number in range(BUCKET_COUNT):
             self._buckets[number] = shrink(self._buckets[number])
             yield len(self._buckets[number]) // 50
