@@ -39,7 +39,7 @@ def test_backup_larger_than_the_quota_is_divided_among_nodes(
         for first in range(0, count, 20):
             objects.run(fill, first, 20, TEXT_BYTES)
         for number in range(20):
-            objects.get(Visits, str(number)).add()
+            objects.call(Visits.add, str(number))
     change(original, "shard", "reshard", "--shards", str(2 * node_count))
     change(original, "snapshot", "save", str(backup))
     original.close()
@@ -68,7 +68,7 @@ def test_backup_larger_than_the_quota_is_divided_among_nodes(
         eventually(node.status, "the node has started", CHANGE_TIMEOUT_S)
     with connect(cluster) as objects:
         assert [len(document.text) for document in objects.list(Document)] == count * [TEXT_BYTES]
-        assert [objects.get(Visits, str(number)).add() for number in range(20)] == 20 * [2]
+        assert [objects.call(Visits.add, str(number)) for number in range(20)] == 20 * [2]
         for node in cluster.nodes:
             assert 0 < node.require_status().raw["quotas"]["objects"]["used_bytes"] < QUOTA_BYTES
         cluster.nodes[0].kill()

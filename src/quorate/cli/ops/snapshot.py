@@ -394,7 +394,7 @@ def _parse_members(
         if not re.fullmatch(r"[0-9]+=[^,]+(,role=(core|data)|,(zone|host)=[\w.-]{1,63})*", value, re.ASCII):
             raise click.BadParameter(f"expected ID=HOST:PORT[,role=data][,zone=NAME][,host=NAME], not {value!r}")
         (node, address), *pairs = [part.partition("=")[::2] for part in value.split(",")]
-        node_id, peer = NODE_ID_TYPE.convert(node, option, context), parse_peer_address(context, option, address)
+        node_id, peer = NODE_ID_TYPE.convert(int(node), option, context), parse_peer_address(context, option, address)
         labels = dict(pairs)
         is_data_node = labels.pop("role", "core") == "data"
         member = Member(node_id, str(peer), "", secrets.token_hex(16), voter=True, is_data_node=is_data_node)
