@@ -148,3 +148,44 @@ def test_invalid_batch_executes_nothing(server: quorate.Server) -> None:
             assert http.post(BATCH_PATH, json=[valid], headers=header).status_code in (400, 415)
         [[index, status, _, balance]] = json.loads(http.post(BATCH_PATH, json=[valid]).text)
     assert (index, status, balance) == (0, 200, 1)
+
+
+def test_batch_that_waits_for_a_connection_is_not_sent_if_its_callers_give_up(
+    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.net.http1.client.MAX_CONNECTIONS", 1)
+
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        first, *others = [asyncio.create_task(bank.call(Account.add, "a", 1)) for _ in range(3)]
+        for _ in range(3):
+            await asyncio.sleep(0)
+        for task in others:
+            task.cancel()
+        assert [await first, await bank.call(Account.add, "a", 1)] == [1, 2]
+
+    run(server, scenario)
+
+
+def test_client_survives_the_cancellation_of_all_tasks(server: quorate.Server) -> None:
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        reads = asyncio.gather(*[bank.get(Account, "a") for _ in range(3)], return_exceptions=True)
+        await asyncio.sleep(0)
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        await reads
+        await asyncio.wait_for(asyncio.gather(*[bank.get(Account, "a") for _ in range(3)]), 60)
+
+    run(server, scenario)
+
+
+def test_only_part_of_a_burst_is_batched(
+    server: quorate.Server, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.client.objects.batcher.MAX_BATCHED_PER_NODE", 32)
+
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        for count in 1, 2:
+            await asyncio.gather(*[bank.get(Account, "a") for _ in range(40)])
+            assert network.batch_count == count
+
+    run(server, scenario)
