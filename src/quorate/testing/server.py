@@ -380,7 +380,8 @@ class Server:
         return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
 
     def _make_config(self) -> NodeConfig:
-        listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, {name: Address(HOST, port) for name, port in self._ports.items()})
+        addresses = {name: Address(HOST, port) for name, port in self._ports.items()}
+        listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, addresses | {"objects": self._objects_address})
         storage = StorageConfig()
         if self._data_dir is None:
             storage = StorageConfig(segment_bytes=1 << 20, snapshot_threshold_bytes=16 << 20)

@@ -189,3 +189,8 @@ def test_only_part_of_a_burst_is_batched(
             assert network.batch_count == count
 
     run(server, scenario)
+
+
+def test_retries_cannot_leave_the_test_server(server: quorate.Server) -> None:
+    """It must not advertise the default port, on which a development server may be listening."""
+    assert dict(server._make_config().advertised_addresses(["objects"])) == {"objects": server.objects.split("//")[1]}
