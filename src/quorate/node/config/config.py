@@ -301,8 +301,8 @@ class NodeConfig:
     placement: PlacementConfig = PlacementConfig()
     backup: BackupConfig = field(default_factory=BackupConfig)
     role: str = field(default="core", metadata={"pattern": "core|data", "expected": '"core" or "data"'})
-    """`core` or `data`. Up to 9 core nodes vote on the membership and host all services. A data node hosts only shards
-    of objects, and adds itself to the cluster of the other nodes in `members`. A member cannot change its role.
+    """Either `core` or `data`. Up to 9 core nodes vote on the membership and host all services. A data node hosts only
+    shards of objects, and adds itself to the cluster of the other `members`. A member cannot change its role.
     """
 
     @property

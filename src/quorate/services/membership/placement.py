@@ -224,8 +224,7 @@ def _balance(
     fits: dict[tuple[Sequence[int], int, int], bool] = {}  # Many shards have the same nodes.
 
     def find_move() -> ReplicaMove | None:
-        pairs = [(loads[target] - loads[source], source, target) for source in layout.nodes for target in targets]
-        for _, source, target in sorted(pair for pair in pairs if pair[0] <= -2):
+        for source, target in _uneven_pairs(layout.nodes, targets, loads):
             shards = [shard for shard, nodes in movable.items() if source in nodes and target not in nodes]
             if core_gain := (target in layout.core) - (source in layout.core):
                 shards.sort(key=lambda shard: core_gain * len(layout.core.intersection(movable[shard])))
@@ -240,6 +239,23 @@ def _balance(
     while (move := find_move()) is not None:
         movable[move.shard] = _record(move, movable[move.shard], loads)
         yield move
+
+
+def _uneven_pairs(sources: Sequence[int], targets: Sequence[int], loads: Counter[int]) -> Iterator[tuple[int, int]]:
+    """Yield each source with each target that has at least two replicas fewer, the largest difference first.
+
+    The first pair usually fits. Sorting all pairs for every move would block a cluster of 100 nodes for seconds.
+    """
+    targets_by_load: dict[int, list[int]] = {}
+    for target in targets:
+        targets_by_load.setdefault(loads[target], []).append(target)
+    differences = {
+        high - low for high in {loads[node] for node in sources} for low in targets_by_load if high - low > 1
+    }
+    for difference in sorted(differences, reverse=True):
+        for source in sources:
+            for target in targets_by_load.get(loads[source] - difference, ()):
+                yield source, target
 
 
 def _record(move: ReplicaMove, nodes: Sequence[int], loads: Counter[int]) -> tuple[int, ...]:
