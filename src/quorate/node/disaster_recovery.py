@@ -28,7 +28,7 @@ leader would. This voids the entries that the previous leader wrote after a gap,
 The node keeps every shard, and placement spreads them as members join. A source that lacks a shard is refused, unless
 it is a partial backup, whose omitted shards start empty. A survivor whose shards may not fit together is refused too
 (see `backup.shard_recovery`). The survivor's local logs (see `sharding.local_log`) are kept as they are.
-`backup.cluster_restore` divides a backup among several nodes instead.
+`cluster_restore` divides a backup among several nodes instead.
 
 The node also gets a new incarnation, so that it cannot be mistaken for a member of the old cluster, and no former
 member can be mistaken for a member of the new one.

@@ -87,7 +87,6 @@ def test_reshard_frees_the_memory_of_the_source(make_cluster: MakeCluster) -> No
     cluster.start_node(cluster.new_node(1, role="data"))
     cluster.wait_until_joined(1)
     full_bytes = source.resident_bytes()
-    assert "no reshard is in progress" in fail(cluster.command("shard", "reshard", "--cancel"))
     change(cluster, "shard", "reshard", "--shards", "2", "--replicas", "1")
     moved_bytes = source.resident_bytes()
     eventually(lambda: source.resident_bytes() < full_bytes - (12 << 20), "the source has freed half of what has moved")

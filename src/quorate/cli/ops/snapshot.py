@@ -518,7 +518,7 @@ def _restore_members(
     revision_bump: int,
 ) -> str:
     """Write a data directory and a configuration for each member, and return the instructions. Raises `CliError`."""
-    from quorate.node.backup.cluster_restore import plan_cluster, restore_cluster
+    from quorate.node.cluster_restore import plan_cluster, restore_cluster
     from quorate.node.disaster_recovery import RecoveryError
     from quorate.storage.backup import CorruptBackupError, DataDirNotEmptyError
     from quorate.storage.disk.posix import DataDirInUseError, PosixDisk

@@ -14,6 +14,7 @@ from quorate.cli.main import main
 from quorate.cli.ops import shard as shard_module
 from quorate.net.http1.messages import Response
 from quorate.node.admin.shards import ShardRoutes
+from quorate.services.objects.execution.quota import Quota
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
@@ -94,3 +95,11 @@ def test_reshard_follows_the_same_one_that_started_after_its_listing(
 
     monkeypatch.setattr(operations, "reshard", lose_race)
     assert shard("reshard", "--shards", "3").stdout.endswith("the cluster has 3 shards\n")
+
+
+def test_waiting_reshard_is_cancelled(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Quota, "has_room_for", lambda *_: False)
+    assert shard("reshard", "--shards", "3", "--no-wait").exit_code == 0
+    assert shard("reshard", "--cancel", "--shards", "3").exit_code == 2
+    assert shard("reshard", "--cancel").stdout == "the reshard was cancelled; the cluster has 2 shards\n"
+    assert "no reshard is in progress" in shard("reshard", "--cancel").stderr
