@@ -48,6 +48,14 @@ _log = logging.getLogger(__name__)
 DISK_FULL_RETRY_S = 1.0
 WAL_IDLE_S = 0.25
 """Unsaved applied indexes get a block of their own after one to two times this period without another block."""
+ROUND_MIN_SHARDS = 2
+"""A node counts as busy if at least this many of its shards propose in one flush."""
+MAX_ROUND_S = 0.02
+"""A round ends after this time even without a commit, so that entries are still pipelined to distant peers."""
+ROUND_GAP_ITERATIONS = 8
+"""The event loop iterations between two rounds, in which the results of one lead to the commands of the next. Unlike a
+timer, they take only microseconds if the node has nothing else to do.
+"""
 LATE_TICK_MS = 50
 """A tick that is later than this is deferred until the sockets have been read, because they may hold messages from the
 leader.
@@ -67,6 +75,44 @@ class _FsyncBatch:
     durable_callbacks: list[Callable[[], None]] = field(default_factory=list)
     sync_ms: int = 0
     """The duration of the fsync."""
+
+
+class _ProposalRounds:
+    """Makes the shards of a busy node propose together, so that their commands share entries, frames and fsyncs.
+
+    A round ends when any of its shards commits, so a shard without a quorum does not hold up the others.
+    """
+
+    def __init__(self, on_open: Callable[[], None]) -> None:
+        self.is_open = True
+        """Whether shards may propose."""
+        self._loop = asyncio.get_running_loop()
+        self._on_open = on_open
+        self._group_ids: list[int] = []
+        self._timer: asyncio.TimerHandle | None = None
+
+    def begin(self, group_ids: list[int]) -> None:
+        """Record that these shards have proposed in one flush. If that shows load, hold back further proposals."""
+        if len(group_ids) >= ROUND_MIN_SHARDS:
+            self.is_open, self._group_ids = False, group_ids
+            self._timer = self._loop.call_later(MAX_ROUND_S, self._end)
+
+    def on_commit(self, group_id: int) -> None:
+        if group_id in self._group_ids:
+            self._end()
+
+    def _end(self) -> None:
+        assert self._timer is not None
+        self._timer.cancel()
+        self._group_ids = []
+        self._open_after(ROUND_GAP_ITERATIONS)
+
+    def _open_after(self, iterations: int) -> None:
+        if iterations:
+            self._loop.call_soon(self._open_after, iterations - 1)
+        else:
+            self.is_open = True
+            self._on_open()
 
 
 class Driver:
@@ -100,6 +146,7 @@ class Driver:
         self._groups: dict[int, ReplicatedGroup] = {}
         self._ready: dict[int, ReplicatedGroup] = {}
         """The groups that the next flush visits."""
+        self._rounds = _ProposalRounds(self.schedule)
         self._deadlines_ms: dict[int, int] = {}
         """The time at which to check each group's replica for a tick. Its real deadline may have been postponed."""
         self._deadline_heap: list[tuple[int, int]] = []
@@ -231,6 +278,8 @@ class Driver:
             outbox.put(group_id, send, now_ms)
         for request in effects.snapshots:
             self._send_snapshot(group_id, request)
+        if effects.committed:
+            self._rounds.on_commit(group_id)
         group.handle_effects(effects)
         if not (self._flush_scheduled or self._suppress_scheduling):
             self.schedule()
@@ -305,8 +354,7 @@ class Driver:
         if not self._next_block.has_records:
             self._apply()
         self._suppress_scheduling = True
-        for group in [*self._ready.values()]:
-            group.flush()
+        self._flush_groups()
         self._suppress_scheduling = False
         block = self._next_block
         if block.has_records or outbox.urgency > LATER:
@@ -330,6 +378,23 @@ class Driver:
             self._record_sync_duration(block, (self._clock() - start_s) * 1000)
             self._on_block_durable(block)
             self._preallocate_segment()
+
+    def _flush_groups(self) -> None:
+        """Let the ready groups propose, except for shards that must wait for the next round."""
+        proposers: list[int] = []
+        is_open = self._rounds.is_open
+        for group in [*self._ready.values()]:
+            if group.shard_count == 1 or not group.proposals.has_queued():
+                group.flush(True)
+            elif is_open:
+                before_bytes = group.replica.uncommitted_bytes()
+                group.flush(True)
+                if group.replica.uncommitted_bytes() > before_bytes:
+                    proposers.append(group.group_id)
+            else:
+                group.flush(False)
+        if proposers:
+            self._rounds.begin(proposers)
 
     async def _sync_in_thread(self, block: _FsyncBatch) -> None:
         start_s = self._clock()

@@ -429,9 +429,10 @@ class ReplicatedGroup:
             or self._current_entry is not None
         )
 
-    def flush(self) -> None:
+    def flush(self, may_propose: bool) -> None:
         """Propose or forward the newly submitted commands, and request one read index for all queued reads."""
-        self.proposals.flush(self.leadership, self.replica.uncommitted_bytes)
+        if may_propose:
+            self.proposals.flush(self.leadership, self.replica.uncommitted_bytes)
         if self._queued_reads:
             callbacks, self._queued_reads = self._queued_reads, []
             read_id = self._next_read_id

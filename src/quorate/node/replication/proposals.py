@@ -288,15 +288,13 @@ class ProposalQueue:
             forwarded, size_bytes = self._take_forwarded(uncommitted_bytes)
         batches = [batch for _, batch in forwarded]
         self._local_batch_skipped = False
-        local_batch = None
         budget_bytes, budget_commands = MAX_ENTRY_BYTES - size_bytes, MAX_ENTRY_COMMANDS - _count_commands(batches)
         if self._pending and self._pause is None and budget_bytes > 0 and budget_commands > 0:
             next_bytes = self._pending[0].weight_bytes
             if next_bytes >= LARGE_BATCH_BYTES and batches:
                 self._local_batch_skipped = True
             elif next_bytes < LARGE_BATCH_BYTES or not self._should_delay(next_bytes, uncommitted_bytes):
-                local_batch = self._take_local_batch(budget_bytes, budget_commands)
-                batches.append(local_batch)
+                batches += self._take_local_batches(budget_bytes, budget_commands)
         if not batches:
             return False
         payload = self._codec.encode(Payload(self._host.wall_ms(), batches, self._host.format()))
@@ -308,7 +306,7 @@ class ProposalQueue:
         assert rejection in (Rejection.NOT_LEADER, Rejection.OVERLOADED, Rejection.TRANSFERRING)
         # Requeue everything in order. Rejecting part of a stream and accepting later commands would leave a gap.
         self._forwarded.extendleft(reversed(forwarded))
-        if local_batch is not None:
+        for local_batch in reversed(batches[len(forwarded) :]):
             self._requeue(local_batch)
         # Retrying before anything has been committed would be a busy loop.
         self._propose_limit_bytes = min(uncommitted_bytes, self._max_uncommitted_bytes)
@@ -369,6 +367,20 @@ class ProposalQueue:
             return False
         self._host.schedule_in(remaining_ms)
         return True
+
+    def _take_local_batches(self, budget_bytes: int, budget_commands: int) -> list[Batch]:
+        """Take the pending submissions for one entry. A new batch begins wherever their term restriction changes."""
+        batches: list[Batch] = []
+        before_bytes = self._in_flight_bytes
+        while True:
+            batch = self._take_local_batch(budget_bytes - (self._in_flight_bytes - before_bytes), budget_commands)
+            batches.append(batch)
+            budget_commands -= len(batch.commands)
+            if not self._pending or len(self._pending[0].commands) > budget_commands:
+                return batches
+            total_bytes = self._in_flight_bytes - before_bytes + self._pending[0].weight_bytes
+            if total_bytes >= min(budget_bytes, LARGE_BATCH_BYTES):
+                return batches
 
     def _take_local_batch(self, budget_bytes: int, budget_commands: int) -> Batch:
         """Merge one or more pending submissions into a batch, and record the batch as in flight."""

@@ -123,6 +123,8 @@ def _parse_arguments(arguments: bytes) -> dict[str, Any]:
 
 
 def _strings(values: list[Any]) -> list[str]:
+    if {list, dict}.isdisjoint(map(type, values)):
+        return [value for value in values if type(value) is str]
     return [*chain.from_iterable(_strings_by_depth(values))]
 
 

@@ -1,10 +1,12 @@
-"""Keeps track of the asyncio tasks that a component starts, so that they end with it."""
+"""Keeps track of the asyncio tasks that a component starts, so that they end with it or at their timeouts."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
 from typing import Any
+
+from quorate.common.runtime.deadlines import SLOTS_PER_S, DeadlineQueue
 
 
 class BackgroundTasks:
@@ -28,3 +30,46 @@ class BackgroundTasks:
         del self._tasks[task]
         if not task.cancelled():
             task.result()
+
+
+class Timeouts:
+    """A cheaper `asyncio.timeout` for the request path, whose timeouts share one timer."""
+
+    def __init__(self) -> None:
+        self._deadlines = DeadlineQueue(_expire)
+
+    def after(self, timeout_s: float) -> _Timeout:
+        """Return a context manager that raises `TimeoutError` after this time, or up to 10 ms earlier.
+
+        It is never late, so that a request's own error precedes the less precise one of the node that forwarded it.
+        """
+        return _Timeout(self._deadlines, timeout_s - 1 / SLOTS_PER_S)
+
+
+class _Timeout:
+    """Cancels the current task at a deadline, and turns that cancellation into a `TimeoutError`."""
+
+    __slots__ = ("_deadline_s", "_deadlines", "is_expired", "task")
+
+    def __init__(self, deadlines: DeadlineQueue[_Timeout], timeout_s: float) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.task = task
+        self.is_expired = False
+        self._deadlines = deadlines
+        self._deadline_s = task.get_loop().time() + timeout_s
+
+    def __enter__(self) -> None:
+        self._deadlines.add(self, self._deadline_s)
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if not self.is_expired:
+            self._deadlines.remove(self, self._deadline_s)
+        elif self.task.uncancel() == 0 and error_type is asyncio.CancelledError:
+            raise TimeoutError
+
+
+def _expire(timeouts: list[_Timeout]) -> None:
+    for timeout in timeouts:
+        timeout.is_expired = True
+        timeout.task.cancel()

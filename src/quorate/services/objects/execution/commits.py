@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, Protocol
+from functools import partial
+from typing import Final, Protocol, TypeAlias
 
 from quorate.services.api import Cost, Flows, Group, RejectReason
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
@@ -25,25 +26,37 @@ class Waiter(Protocol):
     def on_outcome_unknown(self) -> None: ...
 
 
-class FutureWaiter:
+Outcome: TypeAlias = ApplyResult | RejectReason | None
+"""A command's result, the reason for its rejection, or None if it may or may not be applied."""
+
+
+class CallbackWaiter:
+    """A `Waiter` that passes the outcome of a submitted command to one function."""
+
+    def __init__(self, on_outcome: Callable[[Outcome], None]) -> None:
+        self._on_outcome = on_outcome
+
+    def on_applied(self, result: ApplyResult) -> None:
+        self._on_outcome(result)
+
+    def on_rejected(self, reason: RejectReason) -> None:
+        self._on_outcome(reason)
+
+    def on_outcome_unknown(self) -> None:
+        self._on_outcome(None)
+
+
+class FutureWaiter(CallbackWaiter):
     """A `Waiter` that exposes the outcome of a submitted command as a future."""
 
     def __init__(self) -> None:
-        self.future: asyncio.Future[ApplyResult | RejectReason | None] = asyncio.get_running_loop().create_future()
-        """Resolves to None if the outcome is unknown."""
+        self.future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        super().__init__(partial(_set_outcome, self.future))
 
-    def on_applied(self, result: ApplyResult) -> None:
-        self._set(result)
 
-    def on_rejected(self, reason: RejectReason) -> None:
-        self._set(reason)
-
-    def on_outcome_unknown(self) -> None:
-        self._set(None)
-
-    def _set(self, outcome: ApplyResult | RejectReason | None) -> None:
-        if not self.future.done():
-            self.future.set_result(outcome)
+def _set_outcome(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
+    if not future.done():
+        future.set_result(outcome)
 
 
 def submit_commit(

@@ -15,9 +15,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeAlias
 
+from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId
 from quorate.services.common.shard_map import ShardId
-from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.background import Timeouts
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     PeerMessenger,
@@ -38,7 +39,9 @@ MAX_HANDLER_S: Final = 30.0
 """A handler is cancelled after this time, because its caller may have given up long ago."""
 
 Handler: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
-"""Receives the local `ShardFrontend` and a `RequestBody`, and returns a `ResponseBody` or None."""
+"""Receives the local `ShardFrontend` and a `RequestBody`, and returns a `ResponseBody` or None. A coroutine needs a
+task, so the handlers of frequent requests return a future instead.
+"""
 
 
 class ShardGone(Exception):
@@ -63,19 +66,19 @@ class _PendingRequest:
         self.response: ShardResponse | None = None
         self.waiter: asyncio.Future[None] | None = None
 
-    async def wait(self, timeout_s: float) -> None:
-        """Wait for `wake` or for the timeout."""
-        loop = asyncio.get_running_loop()
-        self.waiter = loop.create_future()
-        timer = loop.call_later(timeout_s, self.wake)
-        try:
-            await self.waiter
-        finally:
-            timer.cancel()
-
     def wake(self) -> None:
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
+
+
+def _wake_all(requests: list[_PendingRequest]) -> None:
+    for pending in requests:
+        pending.wake()
+
+
+def _cancel_all(futures: list[asyncio.Future[Any]]) -> None:
+    for future in futures:
+        future.cancel()
 
 
 class ShardClient:
@@ -89,9 +92,11 @@ class ShardClient:
         self._last_call_id = host.random.randrange(0, 1 << 52)
         """Starts at a random value, so that responses to an earlier process of this node match no request."""
         self._pending: Final[dict[int, _PendingRequest]] = {}
-        self._tasks: Final = BackgroundTasks()
-        self._running: Final[dict[ShardId, dict[tuple[NodeId, int], tuple[asyncio.Task[None], bool]]]] = {}
-        """For each shard, the task of each running handler and whether it needs the leader, by sender and call id."""
+        self.timeouts: Final = Timeouts()
+        self._handler_deadlines: Final = DeadlineQueue(_cancel_all)
+        self._response_deadlines: Final = DeadlineQueue(_wake_all)
+        self._running: Final[dict[ShardId, dict[tuple[NodeId, int], tuple[asyncio.Future[Any], bool]]]] = {}
+        """For each shard, the future of each running handler and whether it needs the leader, by sender and call id."""
         self._preferred: Final[dict[ShardId, NodeId]] = {}
         """The replica of each shard that last responded to `request_any`."""
         locator.listeners.append(self._on_leader_change)
@@ -139,7 +144,7 @@ class ShardClient:
                         interval_s = min(2 * interval_s, MAX_RESEND_INTERVAL_S)
                     if response is None or self._locator.known_leader(shard_id) != leader:
                         continue
-                await pending.wait(RETRY_DELAY_S)
+                await self._wait(pending, RETRY_DELAY_S)
         finally:
             del self._pending[call_id]
 
@@ -163,7 +168,7 @@ class ShardClient:
                     response = await self._send(node, message, pending, RESEND_INTERVAL_S)
                     if response is not None and response.body is not None:
                         return response.body
-                await pending.wait(RETRY_DELAY_S)
+                await self._wait(pending, RETRY_DELAY_S)
             return None
         finally:
             del self._pending[call_id]
@@ -197,9 +202,19 @@ class ShardClient:
             else:
                 self._messenger.send(node, message)
             if pending.response is None:
-                await pending.wait(timeout_s)
+                await self._wait(pending, timeout_s)
         pending.node = None
         return pending.response
+
+    async def _wait(self, pending: _PendingRequest, timeout_s: float) -> None:
+        """Wait for `pending.wake` or for the timeout."""
+        loop = asyncio.get_running_loop()
+        pending.waiter, deadline_s = loop.create_future(), loop.time() + timeout_s
+        self._response_deadlines.add(pending, deadline_s)
+        try:
+            await pending.waiter
+        finally:
+            self._response_deadlines.remove(pending, deadline_s)
 
     def pending_count(self) -> int:
         return len(self.awaited_shards())
@@ -208,7 +223,8 @@ class ShardClient:
         return [pending.shard for pending in self._pending.values() if not pending.is_poll]
 
     def stop(self) -> None:
-        self._tasks.cancel()
+        self._handler_deadlines.close()
+        _cancel_all([future for running in self._running.values() for future, _ in running.values()])
 
     # --- events ----------------------------------------------------------------------------------------
 
@@ -237,9 +253,9 @@ class ShardClient:
 
     def on_local_change(self, shard: ShardId) -> None:
         """Cancel the handlers that cannot finish, because a replica was removed or its leadership has changed."""
-        for task, needs_leader in [*self._running.get(shard, {}).values()]:
+        for future, needs_leader in [*self._running.get(shard, {}).values()]:
             if needs_leader or shard not in self._locator.local:
-                task.cancel()
+                future.cancel()
 
     # --- on the replica --------------------------------------------------------------------------------
 
@@ -249,9 +265,14 @@ class ShardClient:
             return
         handler, needs_leader = self._handlers[type(request.body)]
         if self._can_serve(request.shard, needs_leader):
-            task = self._tasks.spawn(self._run_handler(sender, request, handler, needs_leader))
-            running[caller] = task, needs_leader
-            task.add_done_callback(partial(self._on_handler_done, sender, request))
+            future = asyncio.ensure_future(handler(self._locator.local[request.shard], request.body))
+            if future.done():
+                self._respond(sender, ShardResponse(request.call_id, future.result()))
+                return
+            running[caller] = future, needs_leader
+            deadline_s = future.get_loop().time() + MAX_HANDLER_S
+            self._handler_deadlines.add(future, deadline_s)
+            future.add_done_callback(partial(self._on_handler_done, sender, request, deadline_s))
             return
         self._respond(sender, ShardResponse(request.call_id, None, was_refused=True))
         if sender != self._host.node_id:
@@ -260,20 +281,14 @@ class ShardClient:
     def _can_serve(self, shard: ShardId, needs_leader: bool) -> bool:
         return self._locator.is_leading(shard) if needs_leader else shard in self._locator.local
 
-    async def _run_handler(self, sender: NodeId, request: ShardRequest, handler: Handler, needs_leader: bool) -> None:
-        body = None
-        if self._can_serve(request.shard, needs_leader):
-            try:
-                async with asyncio.timeout(MAX_HANDLER_S):
-                    body = await handler(self._locator.local[request.shard], request.body)
-            except TimeoutError:
-                pass
-        self._respond(sender, ShardResponse(request.call_id, body))
-
-    def _on_handler_done(self, sender: NodeId, request: ShardRequest, task: asyncio.Task[None]) -> None:
+    def _on_handler_done(
+        self, sender: NodeId, request: ShardRequest, deadline_s: float, future: asyncio.Future[Any]
+    ) -> None:
+        """Send the handler's response. An exception other than a timeout reaches the event loop, and stops the node."""
         del self._running[request.shard][sender, request.call_id]
-        if task.cancelled():
-            self._respond(sender, ShardResponse(request.call_id, None))
+        self._handler_deadlines.remove(future, deadline_s)
+        is_lost = future.cancelled() or isinstance(future.exception(), TimeoutError)
+        self._respond(sender, ShardResponse(request.call_id, None if is_lost else future.result()))
 
     def _respond(self, node: NodeId, response: ShardResponse) -> None:
         if node == self._host.node_id:

@@ -14,17 +14,19 @@ Locks are derived from the prepared commits, so snapshots do not contain them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
 
 from quorate.services.objects.store.commands import Commit, Task
 from quorate.services.objects.store.task_index import name_key, owner_of
 
 
-class LockSet(NamedTuple):
+class LockSet:
     """The keys that one commit locks. No key is in both parts."""
 
-    reads: tuple[bytes, ...]
-    writes: tuple[bytes, ...]
+    __slots__ = ("reads", "writes")
+
+    def __init__(self, reads: tuple[bytes, ...], writes: tuple[bytes, ...]) -> None:
+        self.reads = reads
+        self.writes = writes
 
 
 def locks_of(commit: Commit, completed: Iterable[Task] = ()) -> LockSet:

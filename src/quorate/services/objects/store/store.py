@@ -239,7 +239,7 @@ class ObjectsStore:
                 outcomes.append(self._reconcile(command))
             else:
                 outcomes.append(self._apply_two_phase(command))
-        if self.decisions:
+        if self.decisions.has_aborts():
             self.clock_ms = max(self.clock_ms, self.decisions.clock_to_limit_aborts_ms(MAX_ABORT_RECORDS))
             self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))
         self.results.evict(EVICTION_BATCH_SIZE + 2 * max(len(self.results.rows) - count_before, 0), self.time_ms)

@@ -12,7 +12,7 @@ rejected as late. An attempt without a record is therefore presumed to be aborte
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -112,12 +112,16 @@ class Decisions:
         row = self.table.get(attempt_id)
         return None if row is None else _decode_decision(row[1])
 
-    def committed(self, limit: int, start: bytes = b"") -> list[Decision]:
+    def committed(self, limit: int, start: bytes = b"", excluded: Container[bytes] = ()) -> list[Decision]:
         """Return up to `limit` commit decisions, which await a `Forget`, in the order of their IDs from `start`."""
-        return [decision for key in self._committed.take(start, None, limit) if (decision := self.get(key))]
+        keys = self._committed.take(start, None, limit)
+        return [decision for key in keys if key not in excluded and (decision := self.get(key))]
 
     def has_expired(self, clock_ms: int) -> bool:
         return bool(self._aborted.take(b"", time_prefix(clock_ms), 1))
+
+    def has_aborts(self) -> bool:
+        return len(self._aborted) > 0
 
     def clock_to_limit_aborts_ms(self, limit: int) -> int:
         """Return the time at which the oldest abort record expires if there are more than `limit`, and otherwise 0."""

@@ -51,6 +51,8 @@ class TransactionAttempt:
         """The version that was read of each object on this shard, by row key."""
         self.remote_reads: dict[bytes, int] = {}
         """The revision that was read of each object on another shard."""
+        self.targets: dict[bytes, ObjectName] = {}
+        """The names of the objects in `reads` and `remote_reads`."""
         self.prefetch_misses: list[ObjectName] = []
         """The objects that the worker had to request because they were not prefetched."""
         self.read_bytes = 0
@@ -64,6 +66,7 @@ class TransactionAttempt:
         """The rows that other shards have returned."""
         self._validated_version = self._speculative.version()
         """The latest `SpeculativeState.version` at which the read set was known to be valid."""
+        self._slots: dict[str, int] = {}
         self._work_id = 0
         self._inbox: deque[ReadObject | TransactionResult | None] = deque()
         self._has_message: asyncio.Future[None] | None = None
@@ -157,7 +160,12 @@ class TransactionAttempt:
 
     def _is_local(self, target: ObjectName) -> bool:
         ownership = self._store.ownership
-        return ownership.owns_all or ownership.owns(key_slot(target.key))
+        if ownership.owns_all:
+            return True
+        slot = self._slots.get(target.key)
+        if slot is None:
+            slot = self._slots[target.key] = key_slot(target.key)
+        return ownership.owns(slot)
 
     def _is_readable(self, target: ObjectName) -> bool:
         """Return whether `_read_object` can return the object now."""
@@ -176,6 +184,7 @@ class TransactionAttempt:
 
     def _read_object(self, target: ObjectName) -> ObjectState:
         key = object_key(target)
+        self.targets[key] = target
         if self._is_local(target):
             version, state = self._speculative.get(key)
             self.reads.setdefault(key, version)
@@ -191,8 +200,14 @@ class TransactionAttempt:
 
     def forget_read(self, target: ObjectName) -> None:
         """Remove an object that was prefetched but not used from the read set."""
-        self.reads.pop(object_key(target), None)
-        self.remote_reads.pop(object_key(target), None)
+        key = object_key(target)
+        self.reads.pop(key, None)
+        self.remote_reads.pop(key, None)
+        self.targets.pop(key, None)
+
+    def existing_objects(self) -> list[ObjectName]:
+        """Return the objects that were read and were not missing."""
+        return [target for key, target in self.targets.items() if self.remote_reads.get(key) or self.reads.get(key)]
 
     def exceeds_read_limit(self) -> bool:
         return len(self.reads) + len(self.remote_reads) > MAX_OBJECTS or self.read_bytes > MAX_READ_BYTES

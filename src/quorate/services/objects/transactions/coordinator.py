@@ -46,7 +46,7 @@ from quorate.services.objects.routing.messages import (
     Vote,
 )
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
-from quorate.services.objects.store.commands import Attempt, Commit, Prepare, object_slot
+from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, object_slot
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
 from quorate.services.objects.store.task_index import place_tasks, task_slot
 from quorate.services.objects.transactions.replica import Replica
@@ -77,6 +77,20 @@ def conflicting_object(refusal: Aborted) -> bytes:
     """Return the key of the object for which a refused command competed with another request, or an empty key."""
     is_conflict = refusal.reason in (AbortReason.CONFLICT, AbortReason.LOCKED) and refusal.slot is None
     return refusal.key if is_conflict and not refusal.key.startswith(b"\xff") else b""
+
+
+class _Part:
+    """Collects the items of a commit that belong to one shard."""
+
+    def __init__(self) -> None:
+        self.reads: list[tuple[bytes, ReadVersion]] = []
+        self.writes: list[tuple[bytes, bytes | None]] = []
+        self.tasks: list[Task] = []
+        self.deleted: list[bytes] = []
+
+    def put_into(self, commit: Commit) -> Commit:
+        reads, writes, tasks, deleted = tuple(self.reads), tuple(self.writes), tuple(self.tasks), tuple(self.deleted)
+        return msgspec.structs.replace(commit, reads=reads, writes=writes, tasks=tasks, deleted=deleted)
 
 
 class Coordinator:
@@ -179,25 +193,25 @@ class Coordinator:
     def split(self, commit: Commit) -> tuple[Commit, dict[ShardId, Commit]]:
         """Divide a commit into the primary's part, and the part of each shard that seems to own one of its slots."""
         ownership = self._replica.store.ownership
-
-        def by_owner(items: Iterable[_T], slot_of: Callable[[_T], int]) -> dict[ShardId | None, tuple[_T, ...]]:
-            parts: defaultdict[ShardId | None, list[_T]] = defaultdict(list)
-            for item in items:
-                slot = slot_of(item)
-                parts[None if ownership.owns(slot) else self._client.owner(slot)].append(item)
-            return defaultdict(tuple, {shard: tuple(part) for shard, part in parts.items()})
-
-        reads = by_owner(commit.reads, lambda read: object_slot(read[0]))
-        writes = by_owner(commit.writes, lambda write: object_slot(write[0]))
-        tasks = by_owner(place_tasks(commit.tasks, commit.slot), task_slot)
-        deleted = by_owner(commit.deleted, object_slot)
         # Every object that is written or deleted has been read.
-        participants = [shard for shard in {**reads, **tasks} if shard is not None]
-        own_part = msgspec.structs.replace(
-            commit, reads=reads[None], writes=writes[None], tasks=tasks[None], deleted=deleted[None]
-        )
-        return own_part, {
-            shard: Commit(reads[shard], writes[shard], (), tasks[shard], (), deleted[shard]) for shard in participants
+        owners: dict[bytes, ShardId] = {}
+        for key, _ in commit.reads:
+            if not ownership.owns(slot := object_slot(key)):
+                owners[key] = self._client.owner(slot)
+        if not owners and not commit.tasks:
+            return commit, {}
+        parts: defaultdict[ShardId | None, _Part] = defaultdict(_Part)
+        for read in commit.reads:
+            parts[owners.get(read[0])].reads.append(read)
+        for write in commit.writes:
+            parts[owners.get(write[0])].writes.append(write)
+        for key in commit.deleted:
+            parts[owners.get(key)].deleted.append(key)
+        for task in place_tasks(commit.tasks, commit.slot):
+            slot = task_slot(task)
+            parts[None if ownership.owns(slot) else self._client.owner(slot)].tasks.append(task)
+        return parts[None].put_into(commit), {
+            shard: part.put_into(Commit(())) for shard, part in parts.items() if shard is not None
         }
 
     async def commit(
@@ -242,7 +256,7 @@ class Coordinator:
             await self._count_vote(shard, vote)
 
         try:
-            async with asyncio.timeout(PREPARE_TIMEOUT_S):
+            with self._client.timeouts.after(PREPARE_TIMEOUT_S):
                 await _gather([prepare(shard, part) for shard, part in parts.items()])
         except TimeoutError:
             raise AttemptFailed from None

@@ -23,11 +23,12 @@ import msgspec
 
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import Call, ObjectName, TraceContext, TransactionResult
+from quorate.objects.protocol.messages import Call, ObjectName, TaskSpec, TraceContext, TransactionResult
 from quorate.objects.protocol.request_id import named_slot
 from quorate.objects.protocol.slots import find_key_parameter, primary_slot
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.execution.background import Timeouts
 from quorate.services.objects.execution.commits import FutureWaiter, submit_commit
 from quorate.services.objects.execution.result import (
     WRONG_SHARD,
@@ -175,6 +176,7 @@ class TransactionExecutor:
         self._forwarder: Final = forwarder
         self._locator: Final = locator
         self._create_coordinator: Final = create_coordinator
+        self._timeouts: Final = Timeouts()
         self._predictor: Final = ReadSetPredictor()
         self._last_forwarded_ms: dict[str, int] = {}
         """For each transaction name, when a conflict last caused it to be forwarded to the leader."""
@@ -223,7 +225,7 @@ class TransactionExecutor:
         txn.trace = trace if task is None else task.spec.trace
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
-            async with asyncio.timeout_at(expires_at_s):
+            with self._timeouts.after(timeout_s):
                 now_ms = self._group.now_ms()
                 if (
                     not may_forward
@@ -375,8 +377,7 @@ class TransactionExecutor:
             txn.extend_read_set(attempt.prefetch_misses)
             raise
         # A missing object is usually one with a generated key, which the next attempt will not read.
-        reads = {**attempt.reads, **attempt.remote_reads}
-        txn.read_set = [parse_object_key(key) for key, version in reads.items() if version]
+        txn.read_set = attempt.existing_objects()
         if response is None:
             return None
         if response.problem is not None and response.problem.code == _NOT_EXECUTED_CODE:
@@ -387,7 +388,7 @@ class TransactionExecutor:
         for target in response.unused_prefetches:
             attempt.forget_read(target)
         if key_slot is not None and named_slot(txn.request_id) is not None:
-            keys = {parse_object_key(key).key for key in (*attempt.reads, *attempt.remote_reads)}
+            keys = {target.key for target in attempt.targets.values()}
             txn.key_parameter = find_key_parameter(txn.arguments, keys)
         if response.problem is None and (attempt.prefetch_misses or response.unused_prefetches):
             self._predictor.learn(txn.transaction, txn.arguments, attempt.prefetch_misses, response.unused_prefetches)
@@ -426,7 +427,8 @@ class TransactionExecutor:
         locks: AdvisoryLocks | None,
     ) -> RequestResult:
         """Commit an attempt, on this shard alone or across shards."""
-        await self._wait_for_leader()
+        if self._group.leadership.leader is None:
+            await self._wait_for_leader()
         attempt.validate()
         cached = CachedResult(
             response.value,
@@ -440,11 +442,11 @@ class TransactionExecutor:
         successors = self._call_queues.successors_of(txn.task_id, response.value) if completes_task else ()
         command = Commit(
             (*attempt.reads.items(), *attempt.remote_reads.items()),
-            tuple((object_key(write.target), write.state) for write in response.writes),
+            tuple([(object_key(write.target), write.state) for write in response.writes]),
             () if txn.task_id else ((txn.result_key, msgspec.msgpack.encode(cached)),),
-            successors + tuple(Task(spec, object_key(spec.origin) if spec.origin else b"") for spec in response.tasks),
+            successors + tuple(map(_task_of, response.tasks)),
             (txn.task_id.decode(),) if completes_task else (),
-            tuple(object_key(write.target) for write in response.writes if write.was_deleted),
+            tuple([object_key(write.target) for write in response.writes if write.was_deleted]),
             txn.slot,
         )
         parts: Mapping[ShardId, Commit] = {}
@@ -517,6 +519,10 @@ class TransactionExecutor:
             return await self._submit(txn, decision)
 
         return await txn.coordinator.commit(txn.slot, parts, 0 if locks is None else locks.lock_id, decide)
+
+
+def _task_of(spec: TaskSpec) -> Task:
+    return Task(spec, object_key(spec.origin) if spec.origin else b"")
 
 
 def _is_too_old(outcome: RequestResult) -> bool:

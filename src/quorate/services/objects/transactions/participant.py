@@ -6,7 +6,9 @@ prepares it or has it validated. It does wait at write locks, since an attempt t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Awaitable, Iterable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -14,6 +16,7 @@ import msgspec
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import TransactionLock
+from quorate.services.objects.execution.commits import CallbackWaiter, Outcome, submit_commit
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.routing.messages import (
     ObjectRows,
@@ -40,15 +43,32 @@ class Participant:
         self._locks: dict[int, TransactionLock] = {}
         """The advisory locks that remote transactions hold or wait for, by `ReadObjects.lock_id`."""
 
-    async def on_read(self, request: ReadObjects) -> ObjectRows:
-        store = self._store
+    def on_read(self, request: ReadObjects) -> Awaitable[ObjectRows]:
+        rows: dict[bytes, Row | None] = {}
+        if request.lock_id or (response := self._read(request, rows)) is None:
+            return self._wait_and_read(request, rows)
+        future: asyncio.Future[ObjectRows] = asyncio.get_running_loop().create_future()
+        future.set_result(response)
+        return future
+
+    async def _wait_and_read(self, request: ReadObjects, rows: dict[bytes, Row | None]) -> ObjectRows:
         if request.lock_id:
             await self._lock(request.lock_id, request.targets)
-        rows: dict[bytes, Row | None] = {}
-        size_bytes = 0
+        while (response := self._read(request, rows)) is None:
+            locked_key = next(key for key in map(object_key, request.targets) if key not in rows)
+            await wait_until_unlocked(self._store, locked_key)
+        return response
+
+    def _read(self, request: ReadObjects, rows: dict[bytes, Row | None]) -> ObjectRows | None:
+        """Add the objects that `rows` lacks, and return the response. Stop at a write lock, and return None."""
+        store = self._store
+        size_bytes = sum([len(row[1]) for row in rows.values() if row is not None])
         for target in request.targets:
             key = object_key(target)
-            await wait_until_unlocked(store, key)
+            if key in rows:
+                continue
+            if store.locks.is_write_locked(key):
+                return None
             if not store.ownership.owns(slot := object_slot(key)):
                 return ObjectRows({}, Aborted(AbortReason.WRONG_SHARD, key, slot))
             if request.yields_to_locks and self._replica.call_queues.is_busy(target):
@@ -84,19 +104,28 @@ class Participant:
             return None
         return Vote(find_changed_read(self._store, request.reads), self._replica.session_token())
 
-    async def on_prepare(self, request: PreparePart) -> Vote | None:
+    def on_prepare(self, request: PreparePart) -> Awaitable[Vote | None]:
         """Log a `Prepare`. Its locks replace the advisory one. Return None if it may or may not have been applied."""
-        replica, commit = self._replica, request.prepare.commit
-        try:
-            if replica.quota.rejects(commit):
-                return Vote(is_over_quota=True)
-            command, rows = msgspec.msgpack.encode(request.prepare), len(commit.writes) + len(commit.tasks)
-            result = await replica.submit(command, replica.group.leadership.term, rows, commit)
-        finally:
-            self._unlock(request.lock_id)
+        group, commit = self._replica.group, request.prepare.commit
+        vote: asyncio.Future[Vote | None] = asyncio.get_running_loop().create_future()
+        if request.lock_id:
+            vote.add_done_callback(lambda _: self._unlock(request.lock_id))
+        is_over_quota = partial(self._replica.quota.rejects, commit)
+        if is_over_quota():
+            vote.set_result(Vote(is_over_quota=True))
+            return vote
+        command, rows = msgspec.msgpack.encode(request.prepare), len(commit.writes) + len(commit.tasks)
+        waiter = CallbackWaiter(partial(self._on_prepared, vote))
+        submit_commit(group, command, waiter, rows, group.leadership.term, is_over_quota=is_over_quota)
+        return vote
+
+    def _on_prepared(self, vote: asyncio.Future[Vote | None], result: Outcome) -> None:
+        if vote.done():
+            return
         if isinstance(result, int):
-            return Vote(None, replica.session_token())
-        return Vote(result) if isinstance(result, Aborted) else None
+            vote.set_result(Vote(None, self._replica.session_token()))
+        else:
+            vote.set_result(Vote(result) if isinstance(result, Aborted) else None)
 
     def tick(self) -> None:
         """Forget the advisory locks that have expired, because their coordinators have failed."""

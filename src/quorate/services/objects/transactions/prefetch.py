@@ -16,6 +16,8 @@ from quorate.objects.protocol.messages import ObjectName
 
 MAX_PATTERNS: Final = 16
 
+_decode_object: Final = msgspec.json.Decoder(dict[str, Any]).decode
+
 
 class ReadSetPredictor:
     """Learns which arguments of each transaction are object keys, so that those objects can be prefetched."""
@@ -53,6 +55,6 @@ class ReadSetPredictor:
 def _parse_arguments(arguments: bytes) -> dict[str, Any]:
     """Decode the arguments, or return an empty dict if they are invalid. The worker reports that error."""
     try:
-        return msgspec.json.decode(arguments, type=dict[str, Any])
+        return _decode_object(arguments)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return {}

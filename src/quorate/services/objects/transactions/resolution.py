@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.execution.commits import MAX_SIMPLE_ROWS, CallbackWaiter, Outcome, submit_commit
 from quorate.services.objects.routing.messages import AskOutcome, CommandOutcome, ResolveAttempts, Vote
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Decide, Forget, Resolve
@@ -30,6 +31,8 @@ from quorate.services.objects.transactions.replica import Replica
 IN_DOUBT_MS: Final = 500
 """How long a participant waits for `Resolve` before it asks the primary."""
 SCAN_INTERVAL_MS: Final = 100
+FORGET_INTERVAL_MS: Final = 250
+"""A few resolved decisions wait up to this long to share one `Forget`. They hold no locks."""
 MAX_DECISIONS_PER_SCAN: Final = 256
 REQUEST_TIMEOUT_S: Final = 5.0
 """A request to another shard ends after this time. If it is still needed, the leader's next scan starts it again."""
@@ -50,6 +53,7 @@ class Resolver:
         self._unresolved: Final[dict[bytes, dict[ShardId, None]]] = {}
         """For each commit decision that is being sent or forgotten, the participants that have yet to confirm it."""
         self._to_forget: list[bytes] = []
+        self._next_forget_ms = 0
         self._prepared_since_ms: dict[bytes, int] = {}
         self._recovering: Final[dict[bytes, None]] = {}
         self._next_scan_ms = 0
@@ -89,7 +93,7 @@ class Resolver:
         batch = tuple(self._outbox.pop(shard))
         commits = [resolve.attempt_id for resolve in batch if resolve.is_committed]
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            with self._client.timeouts.after(REQUEST_TIMEOUT_S):
                 await self._client.request(shard, ResolveAttempts(batch))
         except ShardGone:
             pass  # It has resolved everything, because it released its last slots only when they had no locks.
@@ -121,21 +125,31 @@ class Resolver:
     def _resend_decisions(self) -> None:
         """Send the commit decisions of an earlier leader, of slots that have moved here, or of a failed request."""
         store = self._store
-        for decision in store.decisions.committed(len(self._unresolved) + MAX_DECISIONS_PER_SCAN):
+        limit = len(self._unresolved) + MAX_DECISIONS_PER_SCAN
+        for decision in store.decisions.committed(limit, excluded=self._unresolved):
             if store.ownership.owns(decision.attempt.primary_slot):
                 self._send_outcome(decision.attempt.id, decision.participants, True)
 
     # --- on a participant ------------------------------------------------------------------------------
 
-    async def on_resolve(self, request: ResolveAttempts) -> Vote | None:
-        """Log the outcomes. Return None unless all of them were applied."""
-        results = await asyncio.gather(*map(self._resolve, request.outcomes))
-        return Vote() if all(results) else None
+    def on_resolve(self, request: ResolveAttempts) -> asyncio.Future[Vote | None]:
+        return self._resolve(*request.outcomes)
 
-    async def _resolve(self, resolve: Resolve) -> bool:
-        prepare = self._store.prepared.get(resolve.attempt_id)
-        rows = 0 if prepare is None else len(prepare.commit.writes) + len(prepare.commit.tasks)
-        return isinstance(await self._replica.submit(_encode(resolve), rows=rows), int)
+    def _resolve(self, *outcomes: Resolve) -> asyncio.Future[Vote | None]:
+        """Log the outcomes. The future's result is None unless all of them were applied."""
+        vote: asyncio.Future[Vote | None] = asyncio.get_running_loop().create_future()
+        applied: list[bool] = []
+
+        def on_outcome(result: Outcome) -> None:
+            applied.append(isinstance(result, int))
+            if len(applied) == len(outcomes) and not vote.done():
+                vote.set_result(Vote() if all(applied) else None)
+
+        for resolve in outcomes:
+            prepare = self._store.prepared.get(resolve.attempt_id)
+            rows = 0 if prepare is None else len(prepare.commit.writes) + len(prepare.commit.tasks)
+            submit_commit(self._replica.group, _encode(resolve), CallbackWaiter(on_outcome), rows)
+        return vote
 
     def _find_attempts_in_doubt(self, now_ms: int) -> None:
         previous, self._prepared_since_ms = self._prepared_since_ms, {}
@@ -175,7 +189,8 @@ class Resolver:
     # --- events ----------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        if self._to_forget:
+        if self._to_forget and (now_ms >= self._next_forget_ms or len(self._to_forget) >= MAX_SIMPLE_ROWS):
+            self._next_forget_ms = now_ms + FORGET_INTERVAL_MS
             self._replica.spawn(self._forget(self._to_forget))
             self._to_forget = []
         if now_ms >= self._next_scan_ms:
