@@ -19,6 +19,8 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+import msgspec
+
 from quorate.common.runtime.histogram import Histogram
 from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.random_source import RandomSource
@@ -246,8 +248,7 @@ CostFunction: TypeAlias = Callable[[bytes], Cost | None]
 """Returns the cost of a command, or None if its size says enough."""
 
 
-@dataclass(frozen=True, slots=True)
-class Flows:
+class Flows(msgspec.Struct, frozen=True):
     """Divides a frontend's commands into *flows*, which share the group's capacity fairly when commands must queue.
 
     The group calls these functions only if it cannot admit a whole batch at once.

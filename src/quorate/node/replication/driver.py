@@ -16,6 +16,9 @@ next block, which results in group commit without further effort.
 
 An iteration that produced no records applies entries first, so that responses do not wait for the next block's fsync.
 
+With many shards, that is not enough: each receives so few commands that every command would get an entry of its own.
+The shards of a busy node therefore propose in *rounds* (`_ProposalRounds`).
+
 A flush visits only the *ready set*: the groups that were stepped since the last flush, or that have commands, reads or
 entries queued. The replicas' deadlines share one heap and one timer. Neither costs anything for the other groups.
 
@@ -52,7 +55,7 @@ ROUND_MIN_SHARDS = 2
 """A node counts as busy if at least this many of its shards propose in one flush."""
 MAX_ROUND_S = 0.02
 """A round ends after this time even without a commit, so that entries are still pipelined to distant peers."""
-ROUND_GAP_ITERATIONS = 8
+ROUND_GAP_ITERATIONS = 16
 """The event loop iterations between two rounds, in which the results of one lead to the commands of the next. Unlike a
 timer, they take only microseconds if the node has nothing else to do.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from functools import lru_cache
 from typing import Annotated, Final, TypeAlias
 from zlib import adler32, crc32
 
@@ -37,6 +38,7 @@ def parse_object_key(key: bytes) -> ObjectName:
     return ObjectName(type_name, name)
 
 
+@lru_cache(maxsize=512)  # Each step of a commit needs the slots of the same few keys.
 def object_slot(key: bytes) -> int:
     """Return the slot of the object with this row key."""
     return key_slot(key.partition(b"\0")[2].decode(errors="replace"))

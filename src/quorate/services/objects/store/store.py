@@ -150,6 +150,8 @@ class Aborted(msgspec.Struct, frozen=True, array_like=True):
     """The slot that is not owned or is draining."""
 
 
+_TWO_PHASE_COMMANDS: Final = (Prepare, Resolve, Decide, Forget)
+
 ApplyResult: TypeAlias = int | Aborted
 """The store's revision if the command was applied, and otherwise the reason why it was not."""
 
@@ -217,6 +219,8 @@ class ObjectsStore:
                 continue
             if isinstance(command, Commit):
                 outcomes.append(self._commit(command, future_limit_key))
+            elif isinstance(command, _TWO_PHASE_COMMANDS):
+                outcomes.append(self._apply_two_phase(command))
             elif isinstance(command, Postpone):
                 outcomes.append(self._postpone(command))
             elif isinstance(command, StartAttempt):
@@ -235,10 +239,8 @@ class ObjectsStore:
                 future_limit_key = self._future_limit_key()
             elif isinstance(command, RetryTask | CancelTask):
                 outcomes.append(self._change_task(command))
-            elif isinstance(command, Reconcile):
-                outcomes.append(self._reconcile(command))
             else:
-                outcomes.append(self._apply_two_phase(command))
+                outcomes.append(self._reconcile(command))
         if self.decisions.has_aborts():
             self.clock_ms = max(self.clock_ms, self.decisions.clock_to_limit_aborts_ms(MAX_ABORT_RECORDS))
             self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))
@@ -309,10 +311,12 @@ class ObjectsStore:
         """Check that everything that the commit touches is owned and not locked, and that its reads are current."""
         objects, ownership = self.objects, self.ownership
         if not ownership.owns_all or self.locks:
-            completed = [
-                found for task_id in commit.completed_tasks if (found := self.tasks.get_pending(task_id.encode()))
-            ]
-            for slot, key in (*slots_of(commit), *((task_slot(task), b"") for task in completed)):
+            slots, completed = slots_of(commit), []
+            for task_id in commit.completed_tasks:
+                if found := self.tasks.get_pending(task_id.encode()):
+                    completed.append(found)
+                    slots.append((task_slot(found), b""))
+            for slot, key in slots:
                 if not ownership.owns(slot):
                     return Aborted(AbortReason.WRONG_SHARD, key, slot)
             if self.locks and (locked := self.locks.find_conflict(locks_of(commit, completed))) is not None:
@@ -431,7 +435,7 @@ class ObjectsStore:
             return self.revision
         if (refusal := self._check_data(commit)) is not None:
             return refusal
-        for slot, key in slots_of(commit):
+        for slot, key in slots_of(commit) if self.ownership.has_draining else ():
             if self.ownership.is_draining(slot):
                 return Aborted(AbortReason.LOCKED, key, slot)
         self.prepared.add(Prepare(attempt, commit), self.revision)

@@ -258,12 +258,13 @@ def marked_task_of(marker: Task) -> Task:
     return Task(marker.spec, role=TaskRole.MARKED)
 
 
-def slots_of(commit: Commit) -> Iterator[tuple[int, bytes]]:
-    """Yield the slot of each object and placed task in a commit, with the object's key or an empty key."""
-    for key in dict.fromkeys([key for key, _ in (*commit.reads, *commit.writes)] + [*commit.deleted]):
-        yield object_slot(key), key
+def slots_of(commit: Commit) -> list[tuple[int, bytes]]:
+    """Return the slot of each object and placed task in a commit, with the object's key or an empty key."""
+    keys = {**dict(commit.reads), **dict(commit.writes), **dict.fromkeys(commit.deleted)}
+    slots = [(object_slot(key), key) for key in keys]
     for task in commit.tasks:
-        yield task_slot(task), b""
+        slots.append((task_slot(task), b""))
+    return slots
 
 
 def task_key(time_ms: int, revision: int, index: int, shard: int = 0) -> bytes:

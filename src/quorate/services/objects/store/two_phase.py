@@ -20,7 +20,7 @@ import msgspec
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import TIMESTAMP_BYTES, Attempt, Prepare, key_timestamp_ms, time_prefix
-from quorate.services.objects.store.locks import LockTable, locks_of
+from quorate.services.objects.store.locks import LockSet, LockTable, locks_of
 from quorate.services.objects.store.task_index import slots_of
 
 
@@ -45,11 +45,16 @@ class PreparedTransactions:
         self.table: Final = table
         self._locks: Final = locks
         self._by_id: Final[dict[bytes, Prepare]] = {}
+        self._lock_sets: Final[dict[bytes, LockSet]] = {}
         for attempt_id in table.keys(b"", None, len(table)):
             row = table.get(attempt_id)
             assert row is not None
-            self._by_id[attempt_id] = prepare = _decode_prepare(row[1])
-            locks.acquire(locks_of(prepare.commit))
+            self._lock(_decode_prepare(row[1]))
+
+    def _lock(self, prepare: Prepare) -> None:
+        self._by_id[prepare.attempt.id] = prepare
+        lock_set = self._lock_sets[prepare.attempt.id] = locks_of(prepare.commit)
+        self._locks.acquire(lock_set)
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -80,15 +85,14 @@ class PreparedTransactions:
     def add(self, prepare: Prepare, revision: int) -> None:
         """Record a validated transaction and take its locks."""
         self.table.put(prepare.attempt.id, revision, msgspec.msgpack.encode(prepare))
-        self._by_id[prepare.attempt.id] = prepare
-        self._locks.acquire(locks_of(prepare.commit))
+        self._lock(prepare)
 
     def pop(self, attempt_id: bytes) -> Prepare | None:
         """Remove a transaction and release its locks. Return None if it is not prepared."""
         prepare = self._by_id.pop(attempt_id, None)
         if prepare is not None:
             self.table.delete(attempt_id)
-            self._locks.release(locks_of(prepare.commit))
+            self._locks.release(self._lock_sets.pop(attempt_id))
         return prepare
 
 
