@@ -20,7 +20,7 @@ tasks that have one, become *orphans*. An orphaned callback is a dead letter, ev
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -262,8 +262,8 @@ def slots_of(commit: Commit) -> list[tuple[int, bytes]]:
     """Return the slot of each object and placed task in a commit, with the object's key or an empty key."""
     keys = {**dict(commit.reads), **dict(commit.writes), **dict.fromkeys(commit.deleted)}
     slots = [(object_slot(key), key) for key in keys]
-    for task in commit.tasks:
-        slots.append((task_slot(task), b""))
+    if commit.tasks:
+        slots += [(task_slot(task), b"") for task in commit.tasks]
     return slots
 
 
