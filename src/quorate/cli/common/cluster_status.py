@@ -31,6 +31,9 @@ from quorate.services.registry import SERVICES
 
 STATUS_TIMEOUT_S = 2.0
 
+MAX_LISTED = 9
+"""Longer lists of nodes, shards or similar warnings are summarized. A cluster of only core nodes is never larger."""
+
 MAX_DISCOVERY_ROUNDS = 3
 """The maximum number of rounds of querying newly discovered members. One is enough unless the membership is
 changing.
@@ -123,7 +126,20 @@ class ClusterView:
 
     def replicas(self, group_id: int) -> dict[int, GroupStatus]:
         """Return the status of a group on each node that reports it."""
-        return {s.node: group for s in self.statuses() for group in s.groups if group.group == group_id}
+        return self._replicas.get(group_id, {})
+
+    @cached_property
+    def _replicas(self) -> dict[int, dict[int, GroupStatus]]:
+        replicas: dict[int, dict[int, GroupStatus]] = {}
+        for status in self.statuses():
+            for group in status.groups:
+                replicas.setdefault(group.group, {})[status.node] = group
+        return replicas
+
+    @cached_property
+    def broken_links(self) -> set[frozenset[int]]:
+        """The pairs of nodes of which at least one reports that it is not connected to the other."""
+        return {frozenset((s.node, m.node)) for s in self.statuses() for m in s.members if not m.connected}
 
     def absence_warnings(self, exclude: Collection[int] = ()) -> list[str]:
         """Return a message for each node, except those in `exclude`, that is silent, failed, or not a member yet."""
@@ -141,6 +157,10 @@ class ClusterView:
 
     def lag_warnings(self) -> list[str]:
         """Return one message for each responding node that is behind the leader of one of its groups."""
+        return [message for _, message in sorted(self.lagging_nodes().items())]
+
+    def lagging_nodes(self) -> dict[int, str]:
+        """Return the messages of `lag_warnings` by node."""
         messages: dict[int, str] = {}
         for group_id, name in self.group_names.items():
             if (leadership := self.leadership(group_id)) is None:
@@ -150,7 +170,7 @@ class ClusterView:
             for node in (status.node for status in self.statuses() if status.node in (*led.voters, *led.learners)):
                 if symptom := lag_symptom(node, replicas[node], led) if node in replicas else "has no replica yet":
                     messages.setdefault(node, f"{name}: node {node} {symptom}")
-        return [messages[node] for node in sorted(messages)]
+        return messages
 
     def resync_warnings(self) -> list[str]:
         """Return a message for each member that is resyncing. At least one node must have responded."""
@@ -259,6 +279,11 @@ class ClusterView:
 
     def partition_warnings(self, exclude: Collection[int] = ()) -> list[str]:
         """Return one message for each member, except those in `exclude`, that is cut off from a confirmed leader."""
+        return [message for node, message in sorted(self.partitioned_nodes.items()) if node not in exclude]
+
+    @cached_property
+    def partitioned_nodes(self) -> dict[int, str]:
+        """The messages of `partition_warnings` by node."""
         statuses = {status.node: status for status in self.statuses()}
         messages: dict[int, str] = {}
         for group_id, service in self.group_names.items():
@@ -266,15 +291,15 @@ class ClusterView:
             if leadership is None or group_id == CLUSTER_GROUP:
                 continue
             leader = statuses[leadership.leader]
-            members = {member.node for member in leader.members if not member.leaving} - {leader.node, *exclude}
+            members = {member.node for member in leader.members if not member.leaving} - {leader.node}
             for view in self.nodes:
-                if view.node in members and (symptom := _partition_symptom(view, leader, group_id)):
+                if view.node in members and (symptom := _partition_symptom(view, leader, group_id, self.broken_links)):
                     messages.setdefault(
                         view.node,
                         f"node {view.node} {symptom} node {leader.node}, the leader of {service}. "
                         "Check the node and the network between the peer ports",
                     )
-        return [messages[node] for node in sorted(messages)]
+        return messages
 
     def divergence_warnings(self) -> list[str]:
         """Return a message for each service whose replicas hold different data."""
@@ -420,6 +445,8 @@ class ClusterView:
 
         An unqueried node counts only if it is known to be running: it rejected the query, or a peer is connected to it.
         """
+        if self.leadership(group_id) is not None:
+            return True
         unqueried = self.unqueried_nodes()
         connected = {member.node for status in self.statuses() for member in status.members if member.connected}
         rejecting = {view.node for view in self.nodes if view.lacks_tls or view.is_denied}
@@ -434,7 +461,7 @@ class ClusterView:
             is_possible = running and group.voters and group.leader in possible
             if is_possible and group_quorum(group).phase_2.is_quorum(possible):
                 return True
-        return self.leadership(group_id) is not None
+        return False
 
     def voters(self) -> tuple[int, ...]:
         """Return the voters of the first group on all members, according to its most up-to-date replica.
@@ -467,12 +494,23 @@ def shard_of(group_name: str) -> int | None:
 def format_shards(shards: Iterable[int]) -> str:
     """Format a nonempty set of shards, as in "shard 3" or "shards 1, 4"."""
     ids = sorted(shards)
-    return f"shard{'s' if len(ids) > 1 else ''} {', '.join(map(str, ids))}"
+    return f"shard{'s' if len(ids) > 1 else ''} {_format_ids(ids)}"
 
 
 def format_nodes(nodes: Sequence[int]) -> str:
     """Format a nonempty list of nodes, as in "node 3" or "nodes 1, 4"."""
-    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"
+    return f"node{'s' if len(nodes) > 1 else ''} {_format_ids(nodes)}"
+
+
+def _format_ids(ids: Sequence[int]) -> str:
+    """Join IDs with commas. In a long list, consecutive IDs become a range, as in "0-6, 8-99"."""
+    runs: list[list[int]] = []
+    for each in ids:
+        if len(ids) > MAX_LISTED and runs and runs[-1][-1] == each - 1:
+            runs[-1][1:] = [each]
+        else:
+            runs.append([each])
+    return ", ".join("-".join(map(str, run)) for run in runs)
 
 
 def format_expiry(expiry_s: float, now_s: float) -> str:
@@ -492,7 +530,9 @@ def lag_symptom(node: int, replica: GroupStatus, led: GroupStatus) -> str | None
     return f"has {unapplied:,} entries left to apply" if unapplied > MAX_LAG_ENTRIES else None
 
 
-def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int) -> str | None:
+def _partition_symptom(
+    view: NodeQueryResult, leader: NodeStatus, group_id: int, broken_links: Collection[frozenset[int]]
+) -> str | None:
     """Return how a member is cut off from a group's leader, as the middle of a sentence, or None if it is not."""
     if view.response is None:
         is_lost = view.is_unreachable and not is_connected(leader, view.node)
@@ -500,7 +540,7 @@ def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int)
     status = view.response.status
     if status.state != "member" or status.disk_hung:
         return None
-    if not (is_connected(leader, status.node) and is_connected(status, leader.node)):
+    if frozenset((leader.node, status.node)) in broken_links:
         return "is partitioned: it has no connection to"
     # A replica that is being added to a shard or removed from it may not know the leader.
     led = next(group for group in leader.groups if group.group == group_id)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 
@@ -15,6 +16,7 @@ import msgspec
 
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.cluster_status import (
+    MAX_LISTED,
     ClusterView,
     NodeQueryResult,
     format_expiry,
@@ -56,6 +58,7 @@ Columns:
   lag         how far `applied` is behind the highest `committed` of all nodes
 
 A sharded service has one row per node, which shows how many of the node's shards it leads and their largest lag.
+With more than nine nodes, one line summarizes the healthy data nodes, and --all lists them.
 
 Eventually consistent objects have their own table. Its lag is the age of the node's oldest write that some replica has
 not confirmed. Divergent slots await repair, and slots in handoff await their new replicas.
@@ -67,7 +70,8 @@ After the code of objects has changed, a line shows which nodes run which schema
 @click.command(epilog=EPILOG)
 @endpoint_option
 @click.option("--json", "as_json", is_flag=True, help="Print the full status of every node as JSON.")
-def status(endpoints: Endpoints, as_json: bool) -> None:
+@click.option("--all", "show_all", is_flag=True, help="List every node and warning, even in a large cluster.")
+def status(endpoints: Endpoints, as_json: bool, show_all: bool) -> None:
     """Show the nodes and health of a running cluster.
 
     Exits with code 1 if a service has no leader with a confirmed quorum, or if a node is partitioned from the leader,
@@ -75,7 +79,7 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
     protected than its peers. Otherwise exits with code 0, even if a minority of the nodes is stopped.
     """
     view = fetch_cluster_view(endpoints)
-    click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view))
+    click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view, show_all=show_all))
     if (
         not view.all_services_have_leader()
         or view.rejection_warnings()
@@ -123,7 +127,7 @@ def status_to_dict(view: ClusterView) -> dict[str, object]:
     }
 
 
-def format_status(view: ClusterView) -> str:
+def format_status(view: ClusterView, *, show_all: bool = False) -> str:
     """Format a headline, a table with one row per node and service, and any warnings."""
     statuses = view.statuses()
     if not statuses:
@@ -151,7 +155,10 @@ def format_status(view: ClusterView) -> str:
         "admin",
     ]
     highest_commits, sharded = view.highest_commit_indexes(), [*view.shard_leaders()]
-    rows = [row for node in view.nodes for row in _node_rows(node, highest_commits, sharded)]
+    is_summary = not show_all and len(view.nodes) > MAX_LISTED
+    healthy = _healthy_data_nodes(view) if is_summary else []
+    listed = [node for node in view.nodes if node.node not in healthy]
+    rows = [row for node in listed for row in _node_rows(node, highest_commits, sharded)]
     if len(services) < 2:
         headers.remove("service")
         headers[headers.index("clients")] = services[0] if services else "clients"
@@ -162,15 +169,56 @@ def format_status(view: ClusterView) -> str:
         "",
         render_table(headers, rows, right_aligned=numeric_columns),
     ]
-    if eventual_table := _format_eventual_table(view):
+    if healthy:
+        lines += ["", _summarize_data_nodes(view, healthy)]
+    if eventual_table := _format_eventual_table(view, healthy):
         lines += ["", eventual_table]
     if rollout := view.describe_rollout():
         lines += ["", rollout]
     if backups := list(_describe_backups(view)):
-        lines += ["", *backups]
+        lines += ["", *(_fold_warnings(backups) if is_summary else backups)]
     if warnings := list(_collect_warnings(view)):
-        lines += ["", *warnings]
+        lines += ["", *(_fold_warnings(warnings) if is_summary else warnings)]
     return "\n".join(lines)
+
+
+def _healthy_data_nodes(view: ClusterView) -> list[int]:
+    """Return the data nodes that respond, serve, have caught up and have room."""
+    data_nodes = {m.node for m in view.newest_status().members if m.data_node and not (m.resyncing or m.leaving)}
+    divergent = (node for status in view.statuses() for group in status.groups for node in group.divergent_voters)
+    candidates = data_nodes - {*view.lagging_nodes(), *view.partitioned_nodes, *view.refusals(), *divergent}
+    return [
+        status.node
+        for status in view.statuses()
+        if status.node in candidates
+        and status.state == "member"
+        and not (status.failure or status.stopping or status.disk_full or status.disk_hung or status.failing_services())
+        and not any(quota.is_reached for quota in status.quotas.values())
+        and not has_expired_certificate(status, time.time())
+        and not (status.eventual_stats() or {}).get("eventual_divergent_slots")
+        and all(view.leadership(group.group) for group in status.groups if group.group != CLUSTER_GROUP)
+    ]
+
+
+def _summarize_data_nodes(view: ClusterView, nodes: Collection[int]) -> str:
+    shards = [[g for g in s.groups if g.group != CLUSTER_GROUP] for s in view.statuses() if s.node in nodes]
+    held, led = [*map(len, shards)], [sum(group.role == "leader" for group in groups) for groups in shards]
+    held_text, led_text = (" to ".join(map(str, sorted({min(counts), max(counts)}))) for counts in (held, led))
+    return (
+        f"{len(nodes)} healthy data {'node is' if len(nodes) == 1 else 'nodes are'} not listed (see --all); "
+        f"shards per node: {held_text}, of which it leads {led_text}"
+    )
+
+
+def _fold_warnings(warnings: Iterable[str]) -> Iterator[str]:
+    """Yield the warnings, but only the first of many that differ in nothing but their numbers."""
+    by_pattern: dict[str, list[str]] = {}
+    for warning in warnings:
+        by_pattern.setdefault(re.sub(r"\d+", "", warning), []).append(warning)
+    for similar in by_pattern.values():
+        if len(similar) > MAX_LISTED:
+            similar[1:] = [f"  and {len(similar) - 1} similar warnings (see --all)"]
+        yield from similar
 
 
 def _describe_backups(view: ClusterView) -> Iterator[str]:
@@ -188,7 +236,7 @@ def _describe_backups(view: ClusterView) -> Iterator[str]:
     yield from view.backup_warnings()
 
 
-def _format_eventual_table(view: ClusterView) -> str:
+def _format_eventual_table(view: ClusterView, omitted: Collection[int]) -> str:
     """Format one row for each node with eventually consistent objects. The result is empty if there is none."""
     headers = ["node", "eventual objects", "size", "lag", "divergent slots", "slots in handoff", "repairs"]
     rows = [
@@ -202,7 +250,7 @@ def _format_eventual_table(view: ClusterView) -> str:
             f"{stats['eventual_repaired_objects'] + stats['eventual_read_repairs']:,}",
         ]
         for status in view.statuses()
-        if (stats := status.eventual_stats()) is not None
+        if status.node not in omitted and (stats := status.eventual_stats()) is not None
     ]
     return render_table(headers, rows, right_aligned=frozenset(headers[1:])) if rows else ""
 

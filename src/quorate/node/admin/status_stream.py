@@ -2,7 +2,7 @@
 
 While a browser is subscribed, its node polls the other nodes once a second over the existing peer links (the
 `StatusRequest` message). The responses are encoded once and sent to all subscribers. Without subscribers, no node is
-polled.
+polled. A large cluster is polled less often, and reports omit what the console takes from its own node.
 
     event: hello      the user and the node, sent first
     event: history    each node's samples of the last ten minutes, sent once
@@ -23,13 +23,26 @@ from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.wire.admin import ConsoleStatus
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.monitoring.event_log import MAX_EVENTS, ClusterEvent, EventLog
+from quorate.node.monitoring.event_log import (
+    EVENT_LEADER_ELECTED,
+    EVENT_LEADERSHIP_TRANSFERRED,
+    EVENT_STALL,
+    MAX_EVENTS,
+    ClusterEvent,
+    EventLog,
+)
 from quorate.node.replication.messages import StatusRequest, StatusResponse
 
 POLL_INTERVAL_S: Final = 1.0
 RESPONSE_WAIT_S: Final = 0.03
 """How long a poll waits for the peers' responses. Late responses are published with the next poll."""
 MAX_SUBSCRIBERS: Final = 128
+LARGE_CLUSTER_PEERS: Final = 16
+LARGE_POLL_INTERVAL_S: Final = 2.5
+LARGE_RESPONSE_WAIT_S: Final = 0.5
+"""The timing from `LARGE_CLUSTER_PEERS` peers. The browser reconnects after four seconds without an event."""
+_OWN_EVENTS: Final = (EVENT_LEADER_ELECTED, EVENT_LEADERSHIP_TRANSFERRED, EVENT_STALL)
+"""The events that only some nodes observe. Every node observes the others."""
 
 
 class StatusStream:
@@ -69,6 +82,7 @@ class StatusStream:
         """The latest server-sent events, already encoded."""
         self._events_version = 0
         """Incremented whenever `_events_frame` changes."""
+        self._has_new_events = False
         self._last_subscriber_id = 0
         """Subscribers are numbered from 1. Each one needs the history once."""
         self._history_ready_id = 0
@@ -104,8 +118,12 @@ class StatusStream:
 
     def poll_now(self) -> None:
         """Poll immediately because something has changed, unless there are no subscribers or a poll is in progress."""
-        if self.subscriber_count and self._publish_timer is None:
+        is_due = not self._is_large() or self._history_ready_id < self._last_subscriber_id
+        if self.subscriber_count and self._publish_timer is None and is_due:
             self._poll()
+
+    def _is_large(self) -> bool:
+        return len(self._links.links) >= LARGE_CLUSTER_PEERS
 
     def _poll(self) -> None:
         if self._poll_timer is not None:
@@ -115,14 +133,15 @@ class StatusStream:
             self._reports.clear()
             return
         loop = asyncio.get_running_loop()
-        self._poll_timer = loop.call_later(POLL_INTERVAL_S, self._poll)
+        self._poll_timer = loop.call_later(LARGE_POLL_INTERVAL_S if self._is_large() else POLL_INTERVAL_S, self._poll)
         wants_samples = self._history_ready_id < self._last_subscriber_id
         for peer, link in self._links.links.items():
             events = self._events_by_node.get(peer)
             link.enqueue((CLUSTER_GROUP, StatusRequest(events[-1].at_ms if events else 0, wants_samples)))
         self._schedule_flush()
         if self._publish_timer is None:
-            self._publish_timer = loop.call_later(RESPONSE_WAIT_S, self._publish, self._last_subscriber_id)
+            wait_s = LARGE_RESPONSE_WAIT_S if self._is_large() else RESPONSE_WAIT_S
+            self._publish_timer = loop.call_later(wait_s, self._publish, self._last_subscriber_id)
 
     def _publish(self, last_subscriber_id: int) -> None:
         self._publish_timer = None
@@ -132,6 +151,12 @@ class StatusStream:
                 StatusRequest(self._last_event_ms(self._node), self._history_ready_id < last_subscriber_id)
             ),
         )
+        if self._has_new_events:
+            self._has_new_events = False
+            self._events_version += 1
+            self._events_frame = self._encode_frame(
+                "events", {str(node_id): [*events] for node_id, events in self._events_by_node.items()}
+            )
         reachable = {peer for peer, link in self._links.links.items() if link.is_connected} | {self._node}
         reports = {str(node): msgspec.Raw(report) for node, report in self._reports.items() if node in reachable}
         self._status_frame = self._encode_frame("now", {"reports": reports})
@@ -156,10 +181,7 @@ class StatusStream:
             self._samples[node] = report.samples
         if report.events:
             self._events_by_node.setdefault(node, deque(maxlen=MAX_EVENTS)).extend(report.events)
-            self._events_version += 1
-            self._events_frame = self._encode_frame(
-                "events", {str(node_id): [*events] for node_id, events in self._events_by_node.items()}
-            )
+            self._has_new_events = True
 
     # --- peer messages -----------------------------------------------------------------------
 
@@ -169,14 +191,16 @@ class StatusStream:
             if self.subscriber_count:
                 self._store_report(peer, message)
         elif (link := self._links.links.get(peer)) is not None:
-            link.enqueue((CLUSTER_GROUP, self._build_report(message)))
+            link.enqueue((CLUSTER_GROUP, self._build_report(message, is_brief=self._is_large())))
             self._schedule_flush()
 
-    def _build_report(self, request: StatusRequest) -> StatusResponse:
+    def _build_report(self, request: StatusRequest, *, is_brief: bool = False) -> StatusResponse:
         samples = self._encode([*self._event_log.samples]) if request.wants_samples else b""
-        return StatusResponse(
-            self._encode(self._local_status()), self._event_log.events_since(request.after_ms), samples
-        )
+        status, events = self._local_status(), self._event_log.events_since(request.after_ms)
+        if is_brief:
+            status = msgspec.structs.replace(status, members=(), settings=None)
+            events = [event for event in events if event.kind in _OWN_EVENTS]
+        return StatusResponse(self._encode(status), events, samples)
 
     def stop(self) -> None:
         for timer in (self._poll_timer, self._publish_timer):

@@ -11,7 +11,21 @@ import { mergedEvents, leaderPeriods, describeEvent } from "./history.js";
 const PLOT_MS = 5 * 60_000;
 const COLLAPSED_EVENT_COUNT = 14;
 const MAX_LAG_ENTRIES = 100; // tolerance, because nodes report their indexes at slightly different times
+const MAX_LISTED_NODES = 9; // a larger cluster is summarized
+const MAX_LISTED_PROBLEMS = 5;
 let showAllEvents = false;
+let showAllNodes = false;
+
+const isLarge = () => localReport().members.length > MAX_LISTED_NODES;
+
+/** Return whether the views omit healthy data nodes and shards. */
+export const isSummarized = () => isLarge() && !showAllNodes;
+
+/** Return the button that switches a large cluster between the summary and the full list. */
+export const summaryToggle = () => isLarge() && make("button", { type: "button", className: "plain", onclick: () => ((showAllNodes = !showAllNodes), scheduleRender()) }, t(showAllNodes ? "nodes.summarize" : "nodes.all"));
+
+/** Return the problems that name the unreachable nodes: one for each, or one for all if the cluster is large. */
+export const unreachableProblems = (kind, nodes) => (isLarge() && nodes.length > 1 ? [[kind, t("trouble.gone-many", { count: nodes.length })]] : nodes.map((node) => [kind, t("trouble.gone", { node })]));
 
 /** Return the start time of the plots: five minutes ago, or later if the cluster is newer. */
 const plotStart = () => Math.max(state.at - PLOT_MS, Math.min(state.points[0]?.at ?? state.at, state.at - 60_000));
@@ -25,9 +39,20 @@ const isSharded = (service) => Boolean(shardedRouter(localReport(), service));
 /** Return the names of a service's groups: the service's own name, or one such as "objects/3" for each shard. */
 const groupNames = (service) => (isSharded(service) ? Object.keys(shardedRouter(localReport(), service).shards).map((shard) => `${service}/${shard}`) : [service]);
 
+let replicaIndex = { reports: null, byName: null };
+
+/** Return the reports of a group's replicas. */
+function replicasOf(name) {
+  if (replicaIndex.reports !== state.reports) {
+    replicaIndex = { reports: state.reports, byName: {} };
+    for (const report of Object.values(state.reports)) for (const group of report.groups) (replicaIndex.byName[nameOf(group)] ??= []).push(group);
+  }
+  return replicaIndex.byName[name] ?? [];
+}
+
 /** Return the report of a group's leader if a quorum follows it, otherwise null. */
 function leaderOf(name) {
-  const groups = Object.values(state.reports).map((report) => groupOf(report, name)).filter(Boolean);
+  const groups = replicasOf(name);
   const followersOf = (leader) => groups.filter((group) => group.leader === leader.leader && group.term === leader.term);
   return groups.find((group) => group.role === "leader" && followersOf(group).length * 2 > group.voters.length) ?? null;
 }
@@ -43,26 +68,29 @@ function runningSchemas() {
 
 // --- health summary --------------------------------------------------------------------------------
 
-function findProblems() {
+function problemsOf(node, report) {
   const problems = [];
+  if (report.disk_hung) problems.push(["bad", t("trouble.hung", { node })]);
+  if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
+  for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
+  if (schemasOf(report)?.refusal) problems.push(["bad", t("trouble.refused", { node })]);
+  if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
+  for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: nameOf(group) })]);
+  return problems;
+}
+
+function findProblems() {
   const members = localReport().members;
+  const problems = unreachableProblems("bad", members.map((member) => member.node).filter((node) => !state.reports[node]));
   for (const member of members) {
-    if (!state.reports[member.node]) problems.push(["bad", t("trouble.gone", { node: member.node })]);
-    else if (member.resyncing) problems.push(["warn", t("trouble.refilling", { node: member.node })]);
+    if (state.reports[member.node] && member.resyncing) problems.push(["warn", t("trouble.refilling", { node: member.node })]);
   }
   for (const service of services()) {
     const leaderless = groupNames(service).filter((name) => !leaderOf(name));
     if (leaderless.length > 1) problems.push(["bad", t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) })]);
     else if (leaderless.length) problems.push(["bad", t("trouble.leaderless", { service: leaderless[0] })]);
   }
-  for (const [node, report] of Object.entries(state.reports)) {
-    if (report.disk_hung) problems.push(["bad", t("trouble.hung", { node })]);
-    if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
-    for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
-    if (schemasOf(report)?.refusal) problems.push(["bad", t("trouble.refused", { node })]);
-    if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
-    for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: nameOf(group) })]);
-  }
+  for (const [node, report] of Object.entries(state.reports)) problems.push(...problemsOf(node, report));
   const running = runningSchemas();
   if (running.length > 1) problems.push(["warn", t("trouble.rollout", { schema: running.at(-1).number, done: running.at(-1).nodes.length, all: members.length })]);
   return problems;
@@ -71,6 +99,7 @@ function findProblems() {
 function summary() {
   const problems = findProblems();
   const worst = problems.some(([kind]) => kind === "bad") ? "bad" : problems.length ? "warn" : "good";
+  if (isSummarized() && problems.length > MAX_LISTED_PROBLEMS) problems.push([worst, t("trouble.more", { count: problems.splice(MAX_LISTED_PROBLEMS - 1).length })]);
   const reachableCount = Object.keys(state.reports).length;
   return make(
     "section",
@@ -108,7 +137,7 @@ function menu(member) {
         choices.push({ label: t("lead", { service }), text: t("lead.text", { node: leader.leader }), run: () => transfer(service, node) });
       }
     }
-    if (!member.voter) choices.push({ label: t("promote", { node }), text: t("promote.text", { node }), run: () => runAction(() => request("/members", { body: { change: "promote", node }, right: "change" })) });
+    if (!member.voter && !member.data_node) choices.push({ label: t("promote", { node }), text: t("promote.text", { node }), run: () => runAction(() => request("/members", { body: { change: "promote", node }, right: "change" })) });
     choices.push({ label: t("remove", { node }), text: t("remove.short"), run: () => changeMember("remove", node).catch((error) => runAction(() => Promise.reject(error))) });
   }
   if (!choices.length) return null;
@@ -118,8 +147,7 @@ function menu(member) {
 const metric = (name, value, className = "") => make("div", {}, make("dt", {}, name), make("dd", { className }, value));
 
 function lagOf(report) {
-  const appliedIndexes = Object.values(state.reports).map((peer) => Object.fromEntries(peer.groups.map((group) => [group.group, group.applied_index])));
-  const behind = report.groups.map((group) => Math.max(...appliedIndexes.map((all) => all[group.group] ?? 0)) - group.applied_index);
+  const behind = report.groups.map((group) => Math.max(...replicasOf(nameOf(group)).map((replica) => replica.applied_index)) - group.applied_index);
   return Math.max(0, ...behind);
 }
 
@@ -128,7 +156,7 @@ function card(member) {
   const ledServices = report ? services().filter((service) => groupOf(report, service)?.role === "leader") : [];
   const ledShards = report?.groups.filter((group) => isSharded(group.service) && group.role === "leader").length;
   if (ledShards) ledServices.push(t("figure.shards", { count: ledShards }));
-  const roleLabel = report ? (ledServices.length ? t("leads", { services: list(ledServices) }) : t(member.voter ? "follows" : "learns")) : t("silent");
+  const roleLabel = report ? (ledServices.length ? t("leads", { services: list(ledServices) }) : t(member.data_node ? "nodes.data" : member.voter ? "follows" : "learns")) : t("silent");
   const points = state.points.filter((point) => point.at >= plotStart()).map((point) => [point.at, point.nodes[member.node] ?? 0]);
   const lag = report ? lagOf(report) : 0;
   const schemas = schemasOf(report);
@@ -155,9 +183,36 @@ function card(member) {
   );
 }
 
+function needsAttention(member) {
+  const report = state.reports[member.node];
+  return !report || member.resyncing || member.leaving || problemsOf(member.node, report).length > 0 || lagOf(report) > MAX_LAG_ENTRIES;
+}
+
+/** Return the cards of the nodes. A summary has cards only for the core nodes and the first few data nodes in trouble. */
+function machines() {
+  const { members } = localReport();
+  const dataNodes = members.filter((member) => member.data_node);
+  const unhealthy = dataNodes.filter(needsAttention);
+  const listed = isSummarized() ? [...members.filter((member) => !member.data_node), ...unhealthy.slice(0, MAX_LISTED_NODES)] : members;
+  const tile = (member) => make("li", {}, make(unhealthy.includes(member) ? "strong" : "span", {}, String(member.node)));
+  return [
+    isLarge() &&
+      make(
+        "section",
+        { className: "card wide data-nodes", "data-key": "data-nodes" },
+        make("header", {}, make("h2", {}, t("nodes.healthy", { healthy: dataNodes.length - unhealthy.length, all: dataNodes.length })), summaryToggle()),
+        make("ul", {}, dataNodes.map(tile)),
+      ),
+    make("section", { className: "machines", "aria-label": t("nodes") }, listed.map(card)),
+  ];
+}
+
 // --- services ------------------------------------------------------------------------------------------
 
 const STORE_METRICS = ["znodes", "keys", "objects", "sessions", "leases", "revision", "zxid"];
+
+/** Return whether a group gets its own row. A summary omits the shards that have a leader. */
+const isListed = (name) => !isSummarized() || !name.includes("/") || !leaderOf(name);
 
 /** Return a service's row, followed by one row for each of its shards. */
 function serviceRows(service) {
@@ -173,13 +228,13 @@ function serviceRows(service) {
     make("td", {}, number(Math.round(state.points.at(-1)?.services[service] ?? 0))),
     make("td", { className: "quiet" }, leaders.length === names.length ? t("figure.objects", { count: objects }) : ""),
   );
-  return [total, ...names.map(groupRow)];
+  return [total, ...names.filter(isListed).map(groupRow)];
 }
 
 function groupRow(name) {
   const [service, shard] = name.split("/");
   const leader = leaderOf(name);
-  const replicas = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, name)]).filter(([, replica]) => replica || !shard);
+  const replicas = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, name)]).filter(([node, replica]) => replica || !(shard || localReport().members.some((member) => member.data_node && member.node === Number(node))));
   // No reachable node may hold the shard.
   const group = leader ?? groupOf(localReport(), name) ?? replicas[0]?.[1] ?? { store: {} };
   const [termName, term] = (group.term_label ?? "").split(" ");
@@ -219,7 +274,7 @@ function timeline() {
     make(
       "div",
       { className: "strips" },
-      services().flatMap(groupNames).map((service) =>
+      services().flatMap(groupNames).filter(isListed).map((service) =>
         make(
           "div",
           { className: "strip", "data-key": service },
@@ -233,7 +288,7 @@ function timeline() {
           ),
         ),
       ),
-      make("div", { className: "scale quiet" }, make("time", {}, time(from)), make("time", {}, t("now"))),
+      (!isSummarized() || services().flatMap(groupNames).some(isListed)) && make("div", { className: "scale quiet" }, make("time", {}, time(from)), make("time", {}, t("now"))),
     ),
     make(
       "ol",
@@ -251,7 +306,7 @@ export function showCluster() {
   const ms = (value) => duration(value);
   return [
     summary(),
-    make("section", { className: "machines", "aria-label": t("nodes") }, localReport().members.map(card)),
+    ...machines(),
     make(
       "section",
       { className: "plots" },

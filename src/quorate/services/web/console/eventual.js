@@ -3,7 +3,7 @@
 // It uses only the nodes' status reports, which need no quorum. An isolated node therefore still shows its own row.
 
 import { make } from "./base.js";
-import { nodeName } from "./cluster.js";
+import { isSummarized, nodeName, summaryToggle } from "./cluster.js";
 import { localReport, state } from "./state.js";
 import { bytes, duration, list, number, t } from "./words.js";
 
@@ -45,6 +45,13 @@ function summary(nodes) {
   );
 }
 
+/** Return whether a node gets its own row. A summary omits the data nodes that are in step. */
+function isListed(node) {
+  const stats = statsOf(state.reports[node]);
+  const isDataNode = localReport().members.some((member) => member.node === node && member.data_node);
+  return !isSummarized() || !isDataNode || !stats || isLagging(stats) || isDivergent(stats) || isHandingOff(stats);
+}
+
 function nodeRow(node) {
   const stats = statsOf(state.reports[node]);
   const cell = ([, format, isHighlighted]) => make("td", { className: stats && isHighlighted?.(stats) ? "figure warn" : "figure" }, stats ? format(stats) : "–");
@@ -61,7 +68,8 @@ export function showEventual() {
       "section",
       { className: "card wide placement", "data-key": "eventual" },
       make("h2", { id: "eventual-title" }, t("eventual.title")),
-      make("div", { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "eventual-title" }, make("table", {}, make("thead", {}, make("tr", {}, headers)), make("tbody", {}, nodes.map(nodeRow)))),
+      make("div", { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "eventual-title" }, make("table", {}, make("thead", {}, make("tr", {}, headers)), make("tbody", {}, nodes.filter(isListed).map(nodeRow)))),
+      summaryToggle(),
       make("p", { className: "quiet" }, t("eventual.notes")),
     ),
   ];

@@ -3,7 +3,7 @@
 // The event stream does not carry the placement, so the view polls `GET /shards` once per report while it is open.
 
 import { make } from "./base.js";
-import { nodeName } from "./cluster.js";
+import { isSummarized, nodeName, summaryToggle, unreachableProblems } from "./cluster.js";
 import { request } from "./node.js";
 import { scheduleRender, localReport, shardedRouter, state } from "./state.js";
 import { bytes, list, number, t } from "./words.js";
@@ -54,8 +54,8 @@ function findProblems({ shards, nodes }) {
   const problems = [];
   const leaderless = shards.filter((shard) => shard.leader === null).map((shard) => String(shard.shard));
   if (leaderless.length) problems.push(["bad", t("shards.leaderless", { count: leaderless.length, shards: list(leaderless) })]);
-  for (const { node } of nodes.filter((member) => !member.is_reachable)) problems.push(["warn", t("trouble.gone", { node })]);
   const unreachable = new Set(nodes.filter((member) => !member.is_reachable).map((member) => member.node));
+  problems.push(...unreachableProblems("warn", [...unreachable]));
   const degraded = shards.filter((shard) => shard.replicas.some((node) => unreachable.has(node)));
   if (degraded.length) problems.push(["warn", t("shards.degraded", { count: degraded.length })]);
   return problems;
@@ -152,13 +152,22 @@ function replicaCell(shard, member) {
   return make("td", { className: columnClass(member), title: text }, roles.map(symbol), text && screenReaderText(text));
 }
 
+/** Return one cell that names a shard's nodes. It replaces a column for each node in a large cluster. */
+function holdersCell(shard, members) {
+  const holder = (member) => {
+    const roles = rolesOf(shard, member.node);
+    return roles.length > 0 && make("span", {}, roles.map(symbol), t("node", { node: member.node }), screenReaderText(roles.map((role) => t(`role.${role}`)).join(", ")), !member.is_reachable && [" ", make("small", { className: "bad" }, t("silent"))]);
+  };
+  return make("td", { className: "holders" }, members.map(holder));
+}
+
 function shardRow(shard, members) {
   const link = { href: isSelected(shard) ? "#/shards" : `#/shards/${shard.shard}`, "aria-current": isSelected(shard) ? "true" : null };
   return make(
     "tr",
     { className: isSelected(shard) ? "selected" : "", "data-key": shard.shard },
     make("th", { scope: "row" }, make("a", link, make("i", { className: "swatch", style: colorOf(shard) }), t("shard", { shard: shard.shard })), shard.leader === null && [" ", make("span", { className: "bad" }, t("shards.no-leader"))]),
-    members.map((member) => replicaCell(shard, member)),
+    isSummarized() ? holdersCell(shard, members) : members.map((member) => replicaCell(shard, member)),
     figureCells([shard]),
   );
 }
@@ -173,7 +182,7 @@ function totalRow(shards, members) {
     const counts = { leaders: shards.filter((shard) => shard.leader === member.node).length, replicas: member.replica_count };
     return make("td", { className: columnClass(member), title: t("shards.held", counts) }, make("span", { "aria-hidden": "true" }, `${counts.leaders} / ${counts.replicas}`), screenReaderText(t("shards.held", counts)));
   };
-  return make("tr", {}, make("th", { scope: "row" }, t("shards.total")), members.map(nodeTotal), figureCells(shards));
+  return make("tr", {}, make("th", { scope: "row" }, t("shards.total")), isSummarized() ? make("td", {}) : members.map(nodeTotal), figureCells(shards));
 }
 
 function placement({ shards, nodes }) {
@@ -184,19 +193,19 @@ function placement({ shards, nodes }) {
   return make(
     "section",
     { className: "card wide placement", "data-key": "placement" },
-    make("header", {}, make("h2", { id: "placement-title" }, t("shards.placement")), Object.keys(SYMBOLS).map((role) => make("span", { className: "quiet", "aria-hidden": "true" }, symbol(role), t(`role.${role}`)))),
+    make("header", {}, make("h2", { id: "placement-title" }, t("shards.placement")), Object.keys(SYMBOLS).map((role) => make("span", { className: "quiet", "aria-hidden": "true" }, symbol(role), t(`role.${role}`))), summaryToggle()),
     make(
       "div",
       { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "placement-title" },
       make(
         "table",
         {},
-        [1, ...zones.map(([, inZone]) => inZone.length), FIGURES.length].map((span) => make("colgroup", { span })),
+        [1, ...(isSummarized() ? [1] : zones.map(([, inZone]) => inZone.length)), FIGURES.length].map((span) => make("colgroup", { span })),
         make(
           "thead",
           {},
-          nodes.some((member) => member.zone) && make("tr", { className: "zones" }, make("td", {}), zones.map(zoneHeader), make("td", { colSpan: FIGURES.length, className: "first" })),
-          make("tr", {}, make("th", { scope: "col" }, t("column.shard")), members.map(nodeHeader), FIGURES.map(figureHeader)),
+          !isSummarized() && nodes.some((member) => member.zone) && make("tr", { className: "zones" }, make("td", {}), zones.map(zoneHeader), make("td", { colSpan: FIGURES.length, className: "first" })),
+          make("tr", {}, make("th", { scope: "col" }, t("column.shard")), isSummarized() ? make("th", { scope: "col" }, t("nodes")) : members.map(nodeHeader), FIGURES.map(figureHeader)),
         ),
         make("tbody", {}, shards.map((shard) => shardRow(shard, members))),
         make("tfoot", {}, totalRow(shards, members)),
