@@ -125,7 +125,7 @@ class MessageDispatcher:
     ) -> None:
         """Dispatch a peer message that is not part of a consensus protocol."""
         if isinstance(message, NodeHeartbeat):
-            self._quiescence.on_heartbeat(peer)
+            self._quiescence.on_heartbeat(peer, message)
         elif isinstance(message, DiskStatus):
             self._disk_tracker.on_disk_status(peer, message.full)
         elif isinstance(message, BootstrapPeers):

@@ -169,7 +169,9 @@ class Node:
             config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
         )
         outbox = Outbox(self._links, environment.clock)
-        self._quiescence = Quiescence(config.timing, self._links, lambda: self._host)
+        self._quiescence = Quiescence(
+            config.timing, self._links, lambda: self._host, lambda: self.peer_status.unrelated_peers()
+        )
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
         self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self._groups)
@@ -292,6 +294,7 @@ class Node:
     def _build_peer_tracker(self) -> PeerTracker:
         return PeerTracker(
             self._admission,
+            self.members,
             self._links,
             self._listener,
             self._groups,

@@ -15,6 +15,7 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, AppliedIndexes, BootstrapPeers, ChecksumRequest
 from quorate.services.membership.directory import replica_identity
+from quorate.services.membership.store import ClusterStore
 
 
 class PeerTracker:
@@ -23,6 +24,7 @@ class PeerTracker:
     def __init__(
         self,
         admission: PeerAdmission,
+        store: ClusterStore,
         links: PeerTransport,
         listener: PeerListener,
         groups: Mapping[int, ReplicatedGroup],
@@ -34,6 +36,7 @@ class PeerTracker:
         """`on_stopping` is called with the ID of each peer that announces its shutdown."""
         self._on_stopping = on_stopping
         self._admission = admission
+        self._store = store
         self._links = links
         self._listener = listener
         self._groups = groups
@@ -45,6 +48,7 @@ class PeerTracker:
         self.newest_membership_version = 0
         """The newest membership version that any peer has reported."""
         self._next_report_ms = 0
+        self._reported_format = OLDEST
 
     # --- links -------------------------------------------------------------------------------
 
@@ -93,6 +97,20 @@ class PeerTracker:
     def connected_nodes(self) -> list[NodeId]:
         """Return this node and the peers that it is connected to."""
         return [self._admission.node, *(peer for peer, link in self._links.links.items() if link.is_connected)]
+
+    def unrelated_peers(self) -> set[NodeId]:
+        """Return the members that share no shard with this node, unless both are core nodes.
+
+        They exchange few periodic messages, so that a node's traffic depends on its shards, not on the cluster's size.
+        """
+        members = self._store.members
+        unrelated = {node for node, member in members.items() if member.is_data_node}
+        if self._admission.node in unrelated:
+            unrelated = {*members} - {self._admission.node}
+        for group in self._groups.values() if unrelated else ():
+            if group.replica_set is not None:
+                unrelated.difference_update(group.replica_set.replica_ids, group.replica.configuration().members)
+        return unrelated
 
     def lags(self) -> dict[NodeId, int]:
         """Return the lag in entries of this node and each connected peer, in the group where it is furthest behind."""
@@ -167,7 +185,7 @@ class PeerTracker:
             group.corruption_checker.on_peer_lost(peer)
 
     def tick(self, now_ms: int) -> None:
-        """Periodically send this node's applied indexes, checksums and quotas to all peers."""
+        """Periodically send this node's applied indexes, checksums and quotas to the peers that they concern."""
         if now_ms >= self._next_report_ms:
             self._next_report_ms = now_ms + REPORT_INTERVAL_MS
             self._host.request_format(self._find_common_format())
@@ -180,8 +198,13 @@ class PeerTracker:
             self._quotas.update(self._links.links, self.connected_nodes())
             applied, quotas = _applied_indexes(self._awake_groups), self._quotas.report()
             message = AppliedIndexes(applied, requests, checksums, membership_version, self._host.format(), quotas)
-            for link in self._links.links.values():
-                link.enqueue((CLUSTER_GROUP, message))
+            # A new connection or membership wakes the cluster group.
+            concerns_all = CLUSTER_GROUP in applied or message.format != self._reported_format
+            self._reported_format = message.format
+            skipped = () if concerns_all else self.unrelated_peers()
+            for peer, link in self._links.links.items():
+                if peer not in skipped:
+                    link.enqueue((CLUSTER_GROUP, message))
             self._host.schedule()
 
     def _start_corruption_checks(self, now_ms: int) -> dict[int, ChecksumRequest]:

@@ -191,6 +191,9 @@ class TransferRequest(Message, frozen=True, array_like=True, tag="TransferReques
 class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", gc=False):
     """Shows a peer that the sender is alive, in place of the heartbeats of all sleeping groups (see `quiescence`)."""
 
+    is_slow: bool = False
+    """Whether the next one follows after `SLOW_HEARTBEAT_FACTOR` intervals."""
+
 
 class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):
     """Tells a follower that the leader of `term` stops sending heartbeats, because its log is idle at `index`."""

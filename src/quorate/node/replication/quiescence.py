@@ -13,6 +13,9 @@ it wake. These are the only circumstances in which a `Sleep` or `WakeUp` can be 
 A replica that wakes first receives a `Wake` event with the time of each peer's last node heartbeat. Its timers
 therefore expire when they would have if the group had stayed awake.
 
+Unrelated peers (see `PeerTracker.unrelated_peers`) get far fewer node heartbeats, because no election depends on them.
+Each heartbeat announces its rate, so two nodes need not agree on whether they are related.
+
 Safety does not depend on any of this. To the protocol, sleep is a period without ticks, and `Wake` only postpones
 timeouts. Node heartbeats do not advance `quorum_contact_ms`, and do not confirm reads.
 """
@@ -21,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Final
 
@@ -37,6 +40,8 @@ IDLE_MS: Final = 3 * REPORT_INTERVAL_MS
 """A leader puts its group to sleep after this time without activity. A follower requires half of it, which is still
 enough to have reported its final applied index.
 """
+SLOW_HEARTBEAT_FACTOR: Final = 12
+"""Multiplies the heartbeat interval and the tolerated silence between unrelated peers, by default to 1 s and 2.4 s."""
 SLEEPING_GROUPS_PER_TICK: Final = 4
 """Sleeping groups take turns at the node's tick, so that slow housekeeping such as automatic compaction continues."""
 
@@ -44,12 +49,21 @@ SLEEPING_GROUPS_PER_TICK: Final = 4
 class Quiescence:
     """Tracks which of a node's groups are awake and which peers are alive, and moves groups in and out of sleep."""
 
-    def __init__(self, timing: TimingConfig, links: PeerTransport, host: Callable[[], GroupHost]) -> None:
+    def __init__(
+        self,
+        timing: TimingConfig,
+        links: PeerTransport,
+        host: Callable[[], GroupHost],
+        unrelated_peers: Callable[[], Collection[NodeId]],
+    ) -> None:
         """`host` is a function because the host delegates to the driver, which needs this object."""
         self._loop = asyncio.get_running_loop()
         self._timing = timing
         self._links = links
         self._host = host
+        self._unrelated_peers = unrelated_peers
+        self._slow_due_ms: dict[NodeId, int] = {}
+        """The time of the next node heartbeat to each peer that was told to expect slow ones."""
         self._silence_ms = 2 * timing.election_timeout_ms // 3
         """A peer is silent after this time: at least two heartbeat intervals, and one less than an election timeout."""
         self.awake: dict[int, ReplicatedGroup] = {}
@@ -60,6 +74,8 @@ class Quiescence:
         """The sleeping groups in the order of their next ticks, each with the time at which it fell asleep."""
         self._heard_ms: dict[NodeId, int] = {}
         """The time of the last node heartbeat from each live peer."""
+        self._silent_at_ms: dict[NodeId, int] = {}
+        """The time at which each live peer counts as silent."""
         self._peer_lost_ms = 0
         self._next_heartbeat_ms = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -204,10 +220,11 @@ class Quiescence:
         """Return the peers whose node heartbeats are arriving."""
         return [*self._heard_ms]
 
-    def on_heartbeat(self, peer: NodeId) -> None:
+    def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
         if peer not in self._heard_ms:
             self._wake_sleeping(peer)
-        self._heard_ms[peer] = self._host().now_ms()
+        now_ms = self._heard_ms[peer] = self._host().now_ms()
+        self._silent_at_ms[peer] = now_ms + self._silence_ms * (SLOW_HEARTBEAT_FACTOR if heartbeat.is_slow else 1)
 
     def on_peer_lost(self, peer: NodeId) -> None:
         """Wake the groups that have a replica on a peer, because a connection to it has closed."""
@@ -216,12 +233,14 @@ class Quiescence:
 
     def _forget_peer(self, peer: NodeId) -> None:
         self._heard_ms.pop(peer, None)
+        self._silent_at_ms.pop(peer, None)
+        self._slow_due_ms.pop(peer, None)
         self._peer_lost_ms = self._host().now_ms()
 
     def _on_timer(self, due_ms: int) -> None:
         """Send the node heartbeats if they are due, and detect silent peers."""
         now_ms = max(self._host().now_ms(), due_ms)  # The loop's clock is rounded down.
-        deadlines_ms = [heard_ms + self._silence_ms for heard_ms in self._heard_ms.values()]
+        deadlines_ms = self._silent_at_ms.values()
         if any(deadline_ms <= now_ms for deadline_ms in deadlines_ms):
             # Read the sockets first, because it may be this node that has stalled.
             self._loop.call_soon(self._loop.call_soon, self._drop_silent_peers, now_ms)
@@ -229,14 +248,23 @@ class Quiescence:
             # Leaders send their heartbeats at the same multiples, so all of them share one frame per peer.
             interval_ms = self._timing.heartbeat_interval_ms
             self._next_heartbeat_ms = (now_ms // interval_ms + 1) * interval_ms
-            for peer in self._links.links:
-                self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
+            self._send_heartbeats(now_ms)
         due_ms = min([self._next_heartbeat_ms, *(deadline_ms for deadline_ms in deadlines_ms if deadline_ms > now_ms)])
         self._timer = self._loop.call_at(due_ms / 1000, self._on_timer, due_ms)
 
+    def _send_heartbeats(self, now_ms: int) -> None:
+        unrelated, interval_ms = self._unrelated_peers(), self._timing.heartbeat_interval_ms
+        for peer, link in self._links.links.items():
+            if peer not in unrelated:
+                self._slow_due_ms.pop(peer, None)
+                self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
+            elif link.is_connected and now_ms >= self._slow_due_ms.get(peer, 0):
+                self._slow_due_ms[peer] = (now_ms // interval_ms + SLOW_HEARTBEAT_FACTOR) * interval_ms
+                self._send(CLUSTER_GROUP, peer, NodeHeartbeat(is_slow=True))
+
     def _drop_silent_peers(self, now_ms: int) -> None:
-        for peer, heard_ms in [*self._heard_ms.items()]:
-            if now_ms - heard_ms >= self._silence_ms:
+        for peer, silent_at_ms in [*self._silent_at_ms.items()]:
+            if now_ms >= silent_at_ms:
                 self._wake_sleeping(peer)
                 self._forget_peer(peer)
 

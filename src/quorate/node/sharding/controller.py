@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.group import ReplicatedGroup
@@ -44,6 +45,8 @@ STABLE_MS: Final = 3_000
 """A node receives leaderships only after it has been alive for this long."""
 BALANCE_INTERVAL_MS: Final = 3 * REPORT_INTERVAL_MS
 """The time between two rounds of leadership transfers, in which the reports catch up with the first."""
+REPEAT_REPORT_MS: Final = 5_000
+"""An unchanged report is sent to an unrelated peer only this often, in case that peer has discarded it."""
 TRANSFERS_PER_ROUND: Final = 8
 MIN_HOLD_MS: Final = 3_000
 MAX_HOLD_MS: Final = 60_000
@@ -62,6 +65,7 @@ class ControlledNode(Protocol):
     members: ClusterStore
     cluster_frontend: ClusterFrontend | None
     leader_transfer: LeaderTransfer
+    peer_status: PeerTracker
     quotas: QuotaTracker
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
@@ -102,6 +106,8 @@ class PlacementController:
         """How long each unreachable member has been so."""
         self._reports: dict[NodeId, ShardReport] = {}
         """The last report of each live member, including this node."""
+        self._sent_reports: dict[NodeId, tuple[ShardReport, int]] = {}
+        """The last report that each live peer was sent, and when."""
         self._holds: dict[ShardId, _Hold] = {}
         self._submission: asyncio.Future[MembershipResult] | None = None
         self._idle_inputs: object = None
@@ -155,8 +161,14 @@ class PlacementController:
             and not any(group.service_name in problems for group in groups),
             lacks_snapshot_space=bool(self._snapshots.groups_without_space()),
         )
+        unrelated = self._node.peer_status.unrelated_peers()
+        previous, self._sent_reports = self._sent_reports, {}
         for peer in self._live_peers():
-            self._host.send(CLUSTER_GROUP, peer, report)
+            sent, sent_ms = previous.get(peer, (None, 0))
+            if peer in unrelated and sent == report and now_ms - sent_ms < REPEAT_REPORT_MS:
+                self._sent_reports[peer] = report, sent_ms
+            elif self._host.send(CLUSTER_GROUP, peer, report):
+                self._sent_reports[peer] = report, now_ms
         self._host.schedule()
 
     def on_message(self, peer: NodeId, message: ShardReport | BalanceLeader) -> None:
