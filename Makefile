@@ -112,6 +112,7 @@ campaigns: compile-simulator
 	$(SIMULATE) --service recipes
 	$(SIMULATE) --service objects
 	$(SIMULATE) --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds $$(( $(SEEDS) * 3 / 2 ))
+	$(SIMULATE) --service objects --nodes 30 --shards 10-16 --rate 50 --duration 20 --seeds $$(( ($(SEEDS) + 9) / 10 ))
 	$(SIMULATE) --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20 --seeds $$(( $(SEEDS) * 3 ))
 
 # A failure in one part does not stop the others.

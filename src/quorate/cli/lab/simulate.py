@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -55,7 +56,7 @@ from quorate.lab.simulation.runtime.plan import (
     service_names,
     write_plan,
 )
-from quorate.node.config.config import MAX_CORE_NODES
+from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import PROTOCOL_NAMES
 
 EXIT_WRITE_FAILED = 2
@@ -79,6 +80,7 @@ Examples:
   quorate simulate --service all --seeds 100    all services together, on one WAL
   quorate simulate --seeds 300 --nodes 5 --keep-going
   quorate simulate --service objects --nodes 3-9 --shards 2-8 --seeds 100
+  quorate simulate --service objects --nodes 30 --shards 16 --duration 20
   quorate simulate --seeds 100000 --scheduler tcp://10.0.0.1:8786 --resume campaign.jsonl
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
   quorate simulate --faults crash,power-loss --duration 20
@@ -209,11 +211,11 @@ class CountRange(click.ParamType[range]):
 )
 @click.option(
     "--nodes",
-    type=CountRange(MAX_CORE_NODES),
+    type=CountRange(MAX_MEMBERS),
     default="3",
     show_default=True,
     metavar="N",
-    help="Number of nodes, or a range such as 3-9 from which each seed chooses.",
+    help="Number of nodes, or a range such as 3-9 from which each seed chooses. More than 9 need --shards.",
 )
 @click.option(
     "--shards",
@@ -351,8 +353,9 @@ def simulate(
             duration_s=duration,
             faults=_parse_faults(faults, simulator.faults),
         )
-        for node_count in nodes:
-            if problem := _validate_plan(msgspec.structs.replace(settings, nodes=node_count), simulator):
+        for node_count, shard_count in itertools.product(nodes, (shards[-1], shards[0])):
+            sized = msgspec.structs.replace(settings, nodes=node_count, shards=shard_count)
+            if problem := _validate_plan(sized, simulator):
                 raise click.UsageError(problem)
     _check_output_paths(output, plan_file, trace, diagram)
 

@@ -1,6 +1,6 @@
-"""Faults that reshard, move replicas, drain nodes, save backups, recover shards, and interrupt commits and moves.
+"""Faults that reshard, move replicas, drain nodes, lose zones, back up, recover, and interrupt commits and moves.
 
-They occur only in runs with several shards, where each lasts through many bursts of the other faults.
+They occur only in runs with several shards, where most last through many bursts of the other faults.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from abc import abstractmethod
 from functools import partial
 from random import Random
 
-from quorate.lab.simulation.faults.base import Fault, FaultContext, repeat
+from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
@@ -35,6 +35,10 @@ MIN_COMMANDS_FOR_RECOVERY = 30
 REVISION_BUMP = 50_000
 """More than a run writes. The checkers keep a list as long as the log."""
 RECOVERY_POLL_S = 0.5
+ZONE_LOSS_S = (3.0, 12.0)
+ZONE_POWER_LOSS, ZONE_ISOLATION = 1.0, 2.0
+"""Values of `Injection.amount` that select how a zone is lost."""
+ZONE_SURVIVED_KEY = "zone losses with all groups led"
 
 
 class _RepeatedRequest(Fault):
@@ -97,7 +101,7 @@ class MoveReplica(_RepeatedRequest):
     def request(self, world: World, injection: Injection, random: Random) -> None:
         placement, latest = world.shards.placement(), world.operator.latest_members()
         shard = random.choice([*placement][: random.choice([2, None])])
-        targets = [] if latest is None else [node for node in latest.voters if node not in placement[shard]]
+        targets = [] if latest is None else [node for node in latest.shard_voters if node not in placement[shard]]
         if random.random() < 0.05:
             zone = random.choice(["", world.cluster.config(random.choice(placement[shard])).placement.zone])
             world.shards.request(lambda operations: operations.set_leader_zone(zone))
@@ -121,9 +125,40 @@ class DrainNode(_RepeatedRequest):
         if latest is None:
             return
         cancel = bool(latest.sharding.draining) and random.random() < 0.7
-        node = random.choice(latest.sharding.draining if cancel else latest.voters)
+        node = random.choice(latest.sharding.draining if cancel else latest.shard_voters)
         on_success = partial(world.record_fault, injection, f"node-{node}{' is cancelled' if cancel else ''}")
         world.shards.request(lambda operations: operations.drain(node, cancel=cancel), on_success)
+
+
+class ZoneLoss(Fault):
+    """A simulator fault that powers off all nodes of a zone at once, or cuts them off from the other zones."""
+
+    name = "zone-loss"
+    description = "all nodes of one zone lose power, or are cut off from the other zones (needs --shards)"
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        kind = random.choice([ZONE_POWER_LOSS, ZONE_ISOLATION])
+        return [context.random_injection(random, self.name, ZONE_LOSS_S, "", kind)]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        cluster = world.cluster
+        zones = {node: cluster.config(node).placement.zone for node in cluster.all_node_ids}
+        if not (zone := zones[world.random_for(injection).choice([*world.in_service])]):
+            return None
+        lost = [node for node in zones if zones[node] == zone]
+        if injection.amount == ZONE_POWER_LOSS:
+            world.record_fault(injection, f"{zone} loses power")
+            undos = [world.crash(node, power_loss=True) for node in lost if node in world.in_service]
+        else:
+            world.record_fault(injection, f"{zone} is cut off")
+            links = [(node_host(a), node_host(b)) for a in zones for b in zones if (a in lost) != (b in lost)]
+            undos = [world.fault_state.cut(links)]
+
+        def count_survival() -> None:
+            leaders = {cluster.leader(group) for group in world.service_groups()}
+            world.coverage[ZONE_SURVIVED_KEY] += leaders.isdisjoint([None, *lost])
+
+        return combine_undos([count_survival, *undos])
 
 
 class RecoverShards(_RepeatedRequest):
@@ -371,4 +406,4 @@ def _interrupt(world: World, victim: int, partner: int | None, random: Random) -
     return action, world.fault_state.cut([link for other in others for link in ((host, other), (other, host))])
 
 
-SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep(), Backup(), RecoverShards())
+SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep(), Backup(), RecoverShards(), ZoneLoss())

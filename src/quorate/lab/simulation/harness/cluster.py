@@ -18,7 +18,14 @@ from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.lab.simulation.runtime.machine import Machine
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.node.config.address import Address
-from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig, PlacementConfig, StorageConfig
+from quorate.node.config.config import (
+    MAX_CORE_NODES,
+    LimitsConfig,
+    ListenConfig,
+    NodeConfig,
+    PlacementConfig,
+    StorageConfig,
+)
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import ApplyLimits, NodeEnvironment
@@ -37,6 +44,7 @@ LATE_SERVICE_GROUP = FIRST_CREATED_GROUP
 ZONE_COUNTS = (0, 0, 2, 3, 4)
 REBUILD_DELAYS_S = (2, 5, 300)
 """Each sharded run picks a number of zones and a delay. With a short one, ordinary faults make replicas move."""
+LARGE_CLUSTER_ZONES = 3
 APPLY_BATCH_SIZE = 4
 """Small, so that many other events interleave with the application of one entry."""
 
@@ -71,7 +79,7 @@ class ClusterSettings:
     """
 
     nodes: int
-    """Number of initial members."""
+    """Number of core nodes that form the cluster."""
     services: Sequence[AnyService]
     protocol: str | None = "raft"
     """Consensus protocol as in `NodeConfig`."""
@@ -85,6 +93,8 @@ class ClusterSettings:
     """The position in `services` of one that the cluster is formed without, and that can be enabled later."""
     shards: int = 1
     """The number of shards that the objects service will get. With 1, it is never resharded."""
+    data_nodes: int = 0
+    """Number of data nodes that join at the start. If there are any, the first spare is a data node too."""
 
 
 class SimulatedCluster:
@@ -108,8 +118,12 @@ class SimulatedCluster:
         self.starting: dict[int, asyncio.Task[None]] = {}
         self.initial_members = range(settings.nodes)
         """IDs of the nodes that bootstrap the cluster."""
-        self.all_node_ids = range(settings.nodes + settings.spares)
-        """IDs of the initial members, followed by those of the spares."""
+        self.initial_nodes = range(settings.nodes + settings.data_nodes)
+        """IDs of the initial members, followed by those of the data nodes that start with them."""
+        self.all_node_ids = range(len(self.initial_nodes) + settings.spares)
+        """IDs of the initial nodes, followed by those of the spares."""
+        self.data_nodes = self.all_node_ids[settings.nodes : len(self.initial_nodes) + bool(settings.data_nodes)]
+        """IDs of the nodes that are configured as data nodes."""
         self.service_groups = service_group_ids(len(settings.services), settings.late_position)
         """IDs of the groups of `settings.services`."""
         self.is_sharded = settings.shards > 1
@@ -156,6 +170,7 @@ class SimulatedCluster:
             limits=self.settings.limits,
             storage=self.settings.storage,
             placement=self._placement(node),
+            role="data" if node in self.data_nodes else "core",
         )
 
     def _placement(self, node: int) -> PlacementConfig:
@@ -164,6 +179,8 @@ class SimulatedCluster:
             return PlacementConfig()
         random = Random(f"{self.simulation.seed}/placement")
         zone_count, rebuild_delay_s = random.choice(ZONE_COUNTS), random.choice(REBUILD_DELAYS_S)
+        if len(self.initial_nodes) > MAX_CORE_NODES:
+            zone_count = LARGE_CLUSTER_ZONES
         return PlacementConfig(zone=f"zone-{node % zone_count}" if zone_count else "", rebuild_delay_s=rebuild_delay_s)
 
     def client_addresses(self, group_id: int = SERVICE_GROUP) -> list[str]:

@@ -22,6 +22,7 @@ from quorate.lab.simulation.harness.operator import SimulatedOperator
 from quorate.lab.simulation.harness.scratch_service import COMMAND, SCRATCH_SERVICE, ScratchFrontend, ScratchStore
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.violation import Violation
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
 from quorate.node.sharding.local_log import local_group_of
 from quorate.services.api import Service
@@ -184,10 +185,15 @@ class GroupOperator:
                 reasons.append(f"the replicas of group {record.group} have not converged")
         return next(filter(None, reasons), "")
 
+    def _is_placed(self, node: int, record: GroupRecord) -> bool:
+        if record.replica_set is None:
+            return record.group == CLUSTER_GROUP or node not in self._cluster.data_nodes
+        return record.replica_id(node) is not None
+
     def _replica_reason(self, node: int, record: GroupRecord) -> str:
         if record.replica_set is not None and record.replica_set.is_changing:
             return f"group {record.group} has not reached {record.replica_set}"
-        if record.replica_id(node) is None:
+        if not self._is_placed(node, record):
             return ""
         if self._frontend(node, record.group) is None:
             return f"node {node} has not started its replica of group {record.group}"
@@ -201,7 +207,7 @@ class GroupOperator:
         if not self._cluster.is_serving(node):
             return f"node {node} is not serving"
         disk = self._cluster.disks[node]
-        placed = {group for group, record in self._directory.groups.items() if record.replica_id(node) is not None}
+        placed = {group for group, record in self._directory.groups.items() if self._is_placed(node, record)}
         placed |= {local_group_of(group) for group in self._directory.groups}
         for remains, group_ids in (
             ("running replicas", {group.group_id for group in self._cluster.nodes[node].groups()}),

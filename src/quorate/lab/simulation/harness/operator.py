@@ -44,7 +44,7 @@ WRONG_PORT = 1
 class _PendingRemoval:
     """A member removal that the simulated operator requested and that may still be committed.
 
-    It holds the configuration version that the removal applies to, and the resulting voters.
+    It holds the configuration version that the removal applies to, and the resulting voters, including data nodes.
     """
 
     version: int
@@ -190,7 +190,7 @@ class SimulatedOperator:
         latest = self.latest_members()
         if latest is None or latest.pending_groups() or self._pending_changes or self.corrupted:
             return False
-        target = latest.target_configuration()
+        target = latest.target_configuration(latest.members)
         if len(self._intact_nodes(target)) < len(latest.members) or not self._is_survivable(
             [target], nodes, shard_groups
         ):
@@ -215,7 +215,7 @@ class SimulatedOperator:
     def _possible_targets(self) -> list[Configuration]:
         latest = self.latest_members()
         targets = [pending.target for pending in self._pending_changes]
-        return targets if latest is None else [*targets, latest.target_configuration()]
+        return targets if latest is None else [*targets, latest.target_configuration(latest.members)]
 
     def _is_survivable(
         self, targets: list[Configuration], without: Collection[int], ignored: Collection[int] = ()
@@ -227,7 +227,8 @@ class SimulatedOperator:
         for group_id in ignored:
             directory = directory.without(group_id)
         node_sets = [*self._requested_sets, *(replica_set.nodes for replica_set in directory.replica_sets().values())]
-        configurations = [*targets, *(_restrict(target, nodes) for target in targets for nodes in node_sets)]
+        node_sets.append([node for node in self._cluster.all_node_ids if node not in self._cluster.data_nodes])
+        configurations = [_restrict(target, nodes) for target in targets for nodes in node_sets]
         for group_id, group in self._observer.groups.items():
             if not directory.is_dropped(group_id):
                 configurations += group.active_configurations() or [NO_CONFIGURATION]
@@ -285,6 +286,8 @@ class SimulatedOperator:
 
     def request_change(self, change: Add | Promote | Remove | UpdateAddresses, *, forced: bool = False) -> None:
         """Submit a change once through a random node. Use `latest_members` to see whether it took effect."""
+        if isinstance(change, Add) and change.node in self._cluster.data_nodes:
+            return  # A data node adds itself.
         running = self.serving_nodes()
         if running:
             node = self._random.choice([*running])
@@ -303,10 +306,9 @@ class SimulatedOperator:
             return
         change = replace(change, expected_version=store.version)
         if isinstance(change, Remove):
-            target = Configuration.make(
-                store.version, {voter: store.members[voter].incarnation for voter in verdict.after.voters}
-            )
-            if len(target.voters) < MIN_VOTERS or not self._is_survivable([target], ()):
+            voters = sorted({*verdict.after.voters, *store.data_nodes.intersection(store.shard_voters)} - {change.node})
+            target = Configuration.make(store.version, {voter: store.members[voter].incarnation for voter in voters})
+            if len(verdict.after.voters) < MIN_VOTERS or not self._is_survivable([target], ()):
                 return
             self._pending_changes.append(_PendingRemoval(store.version, target))
         frontend.submit(change).add_done_callback(self._on_change_result)
@@ -382,6 +384,8 @@ class SimulatedOperator:
         return ""
 
     def _runs_all_services(self, node: int) -> bool:
+        if node in self._cluster.data_nodes:
+            return self._cluster.is_serving(node)
         placed = self.latest_directory().replica_sets()
         group_ids = [CLUSTER_GROUP, *(group_id for group_id in self._cluster.service_groups if group_id not in placed)]
         return all(self._cluster.group(node, group_id) is not None for group_id in group_ids)

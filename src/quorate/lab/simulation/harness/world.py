@@ -82,8 +82,8 @@ class World:
         self.coverage: Counter[str] = Counter() if coverage is None else coverage
         self.random = Random(f"{simulation.seed}/world")
         """The supervisor's generator. Faults use `random_for`, so that they do not affect each other."""
-        self.in_service: dict[int, None] = dict.fromkeys(cluster.initial_members)
-        """Nodes that should be running, starting with the initial members."""
+        self.in_service: dict[int, None] = dict.fromkeys(cluster.initial_nodes)
+        """Nodes that should be running, starting with the initial nodes."""
         self.operator = SimulatedOperator(cluster, observer, self.coverage, on_violation)
         self.groups = GroupOperator(cluster, self.operator, self.coverage, on_violation)
         self.shards = ShardOperator(cluster, self.operator, self.groups, self.coverage, on_violation)

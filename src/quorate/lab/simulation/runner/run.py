@@ -73,7 +73,7 @@ from quorate.lab.simulation.tracing.labels import TrafficLabeler
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.lab.simulation.workloads.registry import SERVICES
-from quorate.node.config.config import StorageConfig
+from quorate.node.config.config import MAX_CORE_NODES, StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.group_manager import resolve_protocol
 from quorate.node.sharding.operations import SHARDED_SERVICE
@@ -124,6 +124,8 @@ A check proves nothing if the situation that it checks never occurs.
 """
 LATE_SHARDING_PROBABILITY = 0.3
 """The fraction of sharded runs that are first resharded when they already have data, up to a third into the run."""
+DATA_NODES_PROBABILITY = 0.4
+"""The fraction of sharded runs with five to nine nodes in which some are data nodes."""
 RARE_SCENARIO_COVERAGE = (
     *("elections in joint configuration", "stale term responses", "read responses after restart"),
 )
@@ -229,7 +231,15 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
         faults=faults,
         injections=tuple(generate_injections(seed, setting, faults)),
         shards=options.shards,
+        core_nodes=_choose_core_nodes(seed, options),
     )
+
+
+def _choose_core_nodes(seed: int, options: PlanOptions) -> int | None:
+    random = Random(f"{seed}/data nodes")
+    if options.shards > 1 and 5 <= options.nodes <= MAX_CORE_NODES and random.random() < DATA_NODES_PROBABILITY:
+        return random.randint(3, options.nodes - 2)
+    return None
 
 
 def _services_of(spec: str, custom: SimulatedService | None = None) -> list[SimulatedService]:
@@ -352,7 +362,7 @@ class _Run:
             simulation.network.describe = TrafficLabeler(PEER_PORT, labelers)
         simulation.on_unhandled = self._on_unhandled_error
         message_faults = MessageFaults(Random(f"{plan.seed}/mailbox"))
-        members = range(plan.nodes)
+        members = range(plan.core_count())
         # A group that is created during the run may use any protocol.
         names = sorted({*PROTOCOLS, *_protocols_of(plan.protocol, plan.service)})
         protocols = {name: resolve_protocol(name, PROTOCOLS) for name in names}
@@ -369,12 +379,13 @@ class _Run:
         self._has_slow_disks = any(injection.fault == PersistentSlowDisk.name for injection in plan.injections)
         self._has_tasks = any(service.name == SHARDED_SERVICE for service in by_group.values())
         settings = ClusterSettings(
-            plan.nodes,
+            plan.core_count(),
             self._create_services(0),
             cluster_protocol,
             SPARE_NODES,
             late_position=late_position,
             shards=plan.shards,
+            data_nodes=plan.nodes - plan.core_count(),
         )
         if self._has_slow_disks and self._has_tasks:
             settings = replace(settings, storage=SLOW_OBJECTS_STORAGE)
@@ -585,7 +596,9 @@ class _Run:
         """Return the members' stores for each unsharded service and for each shard."""
         members = self._members()
         by_group = [
-            [each.stores[node] for node in members] for each in self._replicas.values() if each.shard_invariants is None
+            [each.stores[node] for node in members if node not in self._cluster.data_nodes]
+            for each in self._replicas.values()
+            if each.shard_invariants is None
         ]
         for group_id in self._world.shards.groups().values():
             groups = [self._cluster.group(node, group_id) for node in members]

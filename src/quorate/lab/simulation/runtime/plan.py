@@ -18,12 +18,13 @@ import msgspec
 
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.trace import Trace
-from quorate.node.config.config import MAX_CORE_NODES
+from quorate.node.config.config import MAX_CORE_NODES, MAX_MEMBERS
 from quorate.node.config.protocols import check_quorums, parse_protocols
 from quorate.services.registry import SERVICES
 
 ALL_SERVICES = "all"
-MAX_SHARDS = 64
+MAX_SHARDS = 128
+LARGE_CLUSTER_CORE_NODES = 5
 MAX_CLIENTS = 250
 """A client's number determines the last part of its address, and the final checks need one more per service."""
 MAX_OPERATIONS_PER_S = 100_000.0
@@ -72,6 +73,16 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """Each client stops after this many operations."""
     shards: int = 1
     """The number of shards to which the objects service is resharded early in the run. With 1, it stays unsharded."""
+    core_nodes: int | None = None
+    """How many of the nodes are core nodes. The others are data nodes. By default, up to nine nodes are all core nodes,
+    and a larger cluster has five.
+    """
+
+    def core_count(self) -> int:
+        """Return the number of core nodes. They have the lowest IDs."""
+        if self.core_nodes is not None:
+            return self.core_nodes
+        return self.nodes if self.nodes <= MAX_CORE_NODES else LARGE_CLUSTER_CORE_NODES
 
     def active_clients(self) -> tuple[int, ...]:
         """Return the numbers of the clients that take part."""
@@ -119,8 +130,12 @@ def _plan_errors(plan: Plan) -> Iterator[str]:
         check_quorums(parse_protocols(plan.protocol, service_names(plan.service)), plan.nodes)
     except ValueError as error:
         yield f"protocol: {error}"
-    if not 1 <= plan.nodes <= MAX_CORE_NODES:
-        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_CORE_NODES}"
+    if not 1 <= plan.nodes <= MAX_MEMBERS:
+        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_MEMBERS}"
+    if not 1 <= plan.core_count() <= min(plan.nodes, MAX_CORE_NODES):
+        yield f"core_nodes is {plan.core_nodes}; it must be from 1 to {min(plan.nodes, MAX_CORE_NODES)}"
+    if plan.core_count() < plan.nodes and plan.shards == 1:
+        yield f"nodes is {plan.nodes}, which includes data nodes; they need the objects service and at least 2 shards"
     if not 1 <= plan.shards <= MAX_SHARDS:
         yield f"shards is {plan.shards}; it must be from 1 to {MAX_SHARDS}"
     if plan.shards > 1 and {"objects", "eventual"}.isdisjoint(service_names(plan.service)):
