@@ -1,6 +1,6 @@
 """Simulates clusters of several sizes with the same load per node, and reports the traffic of the busiest node.
 
-    python bench/cluster_size.py [--nodes 10 30 100] [--rate 50] [--duration 5]
+    python bench/cluster_size.py [--nodes 10 30 100] [--rate 50] [--duration 1]
 
 Each cluster has five core nodes, three zones, and one shard per node with three replicas. There are no faults. Every
 node receives the same number of calls, which increment counters on all shards in turn, so nearly all are forwarded.
@@ -29,7 +29,7 @@ import msgspec
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
 from quorate.lab.simulation.runtime.gc_control import isolated_run
-from quorate.lab.simulation.runtime.machine import Machine
+from quorate.lab.simulation.runtime.machine import EPOCH_MS, Machine
 from quorate.lab.simulation.runtime.plan import LARGE_CLUSTER_CORE_NODES
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.workloads.objects.frontend import FramedServer, Reply, Request
@@ -41,9 +41,11 @@ from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.slots import key_slot
+from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 
 MAX_GROWTH = 1.5
+WARM_UP_S = 0.2
 SETUP_TIMEOUT_S = 120.0
 
 
@@ -73,8 +75,12 @@ def wait_until(simulation: Simulation, condition: Callable[[], bool], descriptio
     print(f"  {simulation.now_s:5.1f} s: {description}", file=sys.stderr, flush=True)
 
 
+def synchronize_clock(machine: Machine) -> None:
+    machine.wall_offset_ms += EPOCH_MS + int(machine.true_s() * 1000) - machine.wall_ms()
+
+
 def start_cluster(size: int) -> SimulatedCluster:
-    """Return a cluster that is sharded, balanced and idle."""
+    """Return a cluster that is sharded and balanced, and whose cluster group is idle."""
     simulation, code, core = Simulation(), UserCode([Tally]), LARGE_CLUSTER_CORE_NODES
     service = make_service(lambda: simulated_worker(code, ProcessBehavior()), FramedServer)
     settings = ClusterSettings(
@@ -88,20 +94,35 @@ def start_cluster(size: int) -> SimulatedCluster:
     cluster = SimulatedCluster(simulation, settings)
     for node in cluster.initial_nodes:
         cluster.start(node)
+        synchronize_clock(cluster.machine(node))
 
     def is_idle() -> bool:
-        return all(group.is_asleep for node in cluster.nodes.values() for group in node.groups())
+        return all(
+            group.is_asleep
+            for node in cluster.nodes.values()
+            for group in node.groups()
+            if group.group_id == CLUSTER_GROUP
+        )
 
     def have_joined() -> bool:
-        return all(map(cluster.is_serving, cluster.initial_nodes)) and is_idle()
+        first = cluster.nodes[0]
+        is_known = len(first.members.sharding.labels) == size and not first.members.pending_groups()
+        return is_known and len(first.shard_operations.health().live) == size
 
     def is_balanced() -> bool:
         groups = [[g for g in node.groups() if g.group_id != CLUSTER_GROUP] for node in cluster.nodes.values()]
         return is_idle() and all(sum(group.is_ready_leader() for group in held) == 1 for held in groups)
 
+    simulation.run_until(1.0)
     wait_until(simulation, have_joined, f"{size} nodes have joined")
     simulation.run(cluster.machine(0), cluster.nodes[0].shard_operations.reshard(size))
     wait_until(simulation, is_balanced, "each node leads one shard")
+    # A node looks up each leader only once, which would distort a short measurement.
+    for node, running in cluster.nodes.items():
+        router = running.routers()[0].router
+        assert isinstance(router, ObjectsRouter)
+        for shard in range(size):
+            cluster.machine(node).loop.call_soon(router.locator.find_leader, shard)
     return cluster
 
 
@@ -165,41 +186,39 @@ def observe(cluster: SimulatedCluster, duration_s: float) -> Traffic:
     )
 
 
-def measure(size: int, rate: float, duration_s: float) -> tuple[Traffic, Traffic]:
-    """Return the traffic of an idle cluster, and that under load."""
+def measure(size: int, rate: float, duration_s: float) -> Traffic:
     cluster = start_cluster(size)
     simulation, keys, clients = cluster.simulation, choose_keys(cluster), []
-    idle = observe(cluster, duration_s)
     for node, address in enumerate(cluster.client_addresses()):
         machine = simulation.boot(client_host(node))
+        synchronize_clock(machine)
         clients.append(simulation.start(machine, send_calls(machine, address, keys[node:] + keys[:node], rate)))
-    simulation.run_until(simulation.now_s + size / rate + 0.2)  # Every node finds every leader.
+    simulation.run_until(simulation.now_s + WARM_UP_S)
     loaded = observe(cluster, duration_s)
     for client in clients:
         assert not client.done(), client.result()
     for host in [*simulation.machines]:
         simulation.kill(host)
-    return idle, loaded
+    return loaded
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 30, 100], help="cluster sizes, from 10 to 100")
     parser.add_argument("--rate", type=float, default=50.0, help="calls per node and simulated second")
-    parser.add_argument("--duration", type=float, default=5.0, help="simulated seconds of each measurement")
+    parser.add_argument("--duration", type=float, default=1.0, help="simulated seconds of each measurement")
     arguments = parser.parse_args()
     print(f"simulated; the busiest node per second, with {arguments.rate:g} calls per node")
     results = []
     for size in arguments.nodes:
         with isolated_run():
-            idle, loaded = measure(size, arguments.rate, arguments.duration)
-        results.append(loaded)
-        for name, traffic in (("idle", idle), ("loaded", loaded)):
-            print(
-                f"{size:3} nodes, {name:6} {traffic.bytes:9,.0f} bytes {traffic.entries:5,.0f} log entries "
-                f"{traffic.messages:6,.0f} messages {traffic.by_type}",
-                flush=True,
-            )
+            traffic = measure(size, arguments.rate, arguments.duration)
+        results.append(traffic)
+        print(
+            f"{size:3} nodes: {traffic.bytes:9,.0f} bytes {traffic.entries:5,.0f} log entries "
+            f"{traffic.messages:6,.0f} messages {traffic.by_type}",
+            flush=True,
+        )
     byte_growth = max(each.bytes for each in results) / results[0].bytes
     entry_growth = max(each.entries for each in results) / results[0].entries
     print(f"growth: {byte_growth:.2f} times the bytes, {entry_growth:.2f} times the log entries")

@@ -130,6 +130,29 @@ def test_all_views_render_and_escape_html_in_both_languages(
     assert not errors
 
 
+def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
+    """Copies of a real node's report stand in for the data nodes."""
+    real = operator.evaluate("async () => (await import('/-/state.js')).state")
+    first = real["reports"][str(real["hello"]["node"])]
+    members = [first["members"][0] | {"node": node, "voter": node < 3, "data_node": node >= 3} for node in range(100)]
+    reports = {str(node): first | {"groups": [], "disk_full": node == 42} for node in range(3, 98)}
+    reports |= {node: report | {"members": members} for node, report in real["reports"].items()}
+    page, errors = operator.context.new_page(), list[object]()
+    page.on("pageerror", lambda error: errors.append(error))
+    page.add_init_script("localStorage.setItem('quorate-language', 'en')")
+    events = {"hello": real["hello"], "now": {"reports": reports}}
+    body = "".join(f"event: {name}\ndata: {json.dumps(data)}\n\n" for name, data in events.items())
+    page.route("**/-/stream", lambda route: route.fulfill(body=body))
+    page.goto(operator.url.partition("#")[0])
+    page.get_by_role("heading", name="Healthy data nodes: 94 of 97").wait_for()
+    playwright.expect(page.locator(".machine h2")).to_have_text([f"Node {node}" for node in (0, 1, 2, 42, 98, 99)])
+    page.screenshot(path="/tmp/w/scale.png", full_page=True)
+    page.get_by_role("button", name="Show all nodes").dispatch_event("click")
+    playwright.expect(page.locator(".machine")).to_have_count(100, timeout=60_000)
+    page.close()
+    assert not errors
+
+
 def test_operator_deletes_key_after_confirmation(operator: Page, client: quorate.Client) -> None:
     client.put("config/old", "1")
     open_view(operator, "data/etcd/config%2Fold")

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from quorate.lab.simulation.faults import SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.faults.shards import ZONE_ISOLATION, ZONE_POWER_LOSS, ZONE_SURVIVED_KEY
 from quorate.lab.simulation.invariants.shards import (
     RECOVERIES_KEY,
     SHARDS_RECOVERED_KEY,
@@ -139,3 +140,15 @@ def test_sharded_run_is_deterministic_and_passes_under_all_faults(protocol: str)
     first, second = run_seed(0, options), run_seed(0, options)
     assert first.violation is None
     assert first.digest == second.digest
+
+
+@pytest.mark.parametrize("kind", [ZONE_POWER_LOSS, pytest.param(ZONE_ISOLATION, marks=pytest.mark.soak)])
+def test_cluster_with_data_nodes_survives_loss_of_zone(kind: float) -> None:
+    loss = Injection("zone-loss", 5.0, 2.5, amount=kind)
+    plan = Plan(
+        seed=1, service="objects", nodes=10, shards=3, clients=2, operations_per_s=10, duration_s=8, injections=(loss,)
+    )
+    result = run(plan)
+    assert (find_plan_error(plan), result.violation) == ("", None)
+    assert (result.coverage["power losses"] >= 3) == (kind == ZONE_POWER_LOSS)
+    assert result.coverage[ZONE_SURVIVED_KEY] == 1

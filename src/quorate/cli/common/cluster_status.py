@@ -30,9 +30,11 @@ from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 from quorate.services.registry import SERVICES
 
 STATUS_TIMEOUT_S = 2.0
+MAX_CONCURRENT_QUERIES = 40
 
 MAX_LISTED = 9
-"""Longer lists of nodes, shards or similar warnings are summarized. A cluster of only core nodes is never larger."""
+"""Longer lists of nodes or similar warnings are summarized. A cluster of only core nodes is never larger."""
+MAX_LISTED_SHARDS = 16
 
 MAX_DISCOVERY_ROUNDS = 3
 """The maximum number of rounds of querying newly discovered members. One is enough unless the membership is
@@ -494,19 +496,27 @@ def shard_of(group_name: str) -> int | None:
 def format_shards(shards: Iterable[int]) -> str:
     """Format a nonempty set of shards, as in "shard 3" or "shards 1, 4"."""
     ids = sorted(shards)
-    return f"shard{'s' if len(ids) > 1 else ''} {_format_ids(ids)}"
+    return f"shard{'s' if len(ids) > 1 else ''} {_format_ids(ids, MAX_LISTED_SHARDS)}"
+
+
+def format_groups(names: Collection[str]) -> str:
+    """Join the names of groups. Many shards are given by their numbers."""
+    shards = [shard for name in names if (shard := shard_of(name)) is not None]
+    if len(shards) <= MAX_LISTED_SHARDS:
+        return ", ".join(names)
+    return ", ".join([*(name for name in names if shard_of(name) is None), format_shards(shards)])
 
 
 def format_nodes(nodes: Sequence[int]) -> str:
     """Format a nonempty list of nodes, as in "node 3" or "nodes 1, 4"."""
-    return f"node{'s' if len(nodes) > 1 else ''} {_format_ids(nodes)}"
+    return f"node{'s' if len(nodes) > 1 else ''} {_format_ids(nodes, MAX_LISTED)}"
 
 
-def _format_ids(ids: Sequence[int]) -> str:
+def _format_ids(ids: Sequence[int], max_listed: int) -> str:
     """Join IDs with commas. In a long list, consecutive IDs become a range, as in "0-6, 8-99"."""
     runs: list[list[int]] = []
     for each in ids:
-        if len(ids) > MAX_LISTED and runs and runs[-1][-1] == each - 1:
+        if len(ids) > max_listed and runs and runs[-1][-1] == each - 1:
             runs[-1][1:] = [each]
         else:
             runs.append([each])
@@ -576,11 +586,15 @@ async def query_members(
 ) -> ClusterView:
     """Query all members concurrently, waiting at most `STATUS_TIMEOUT_S` seconds for each."""
 
+    # Parsing the other responses counts toward a query's timeout, and TLS handshakes do too.
+    slots = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
+
     async def query(node: int, admin: Address | None) -> NodeQueryResult:
         if admin is None:
             return NodeQueryResult(node, None, None, "its admin address is not known yet")
         try:
-            response = await fetch_status(admin, credentials, STATUS_TIMEOUT_S)
+            async with slots:
+                response = await fetch_status(admin, credentials, STATUS_TIMEOUT_S)
             admin_addresses(response.status)
         except AdminRequestError as error:
             return NodeQueryResult(

@@ -13,7 +13,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
-from quorate.cli.common.cluster_status import ClusterView, format_expiry, format_nodes, group_quorum, shard_of
+from quorate.cli.common.cluster_status import (
+    ClusterView,
+    format_expiry,
+    format_groups,
+    format_nodes,
+    group_quorum,
+    shard_of,
+)
 from quorate.cli.common.exposure_check import (
     crl_warnings,
     extra_ca_warnings,
@@ -209,7 +216,9 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             advice = "if this persists, read the logs: a majority of the replicas may have lost its data"
         if recovery := view.shard_recovery_advice():
             advice = "; ".join([advice, *recovery] if silent else recovery)
-        yield Finding(Result.FAIL, f"no leader with a confirmed quorum for {', '.join(leaderless.values())}", advice)
+        yield Finding(
+            Result.FAIL, f"no leader with a confirmed quorum for {format_groups(leaderless.values())}", advice
+        )
     yield from _findings(Result.FAIL, view.partition_warnings(frozen))
 
 

@@ -19,7 +19,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from quorate.cli.common.cluster_status import format_nodes, group_quorum, is_connected, lag_symptom, shard_of
+from quorate.cli.common.cluster_status import (
+    format_groups,
+    format_nodes,
+    group_quorum,
+    is_connected,
+    lag_symptom,
+    shard_of,
+)
 from quorate.cli.doctor.survey import Survey
 from quorate.consensus.api.quorums import Majority
 from quorate.net.wire.admin import GroupStatus, NodeStatus
@@ -49,7 +56,7 @@ def reasons_not_to_stop(survey: Survey, node: int) -> list[str]:
     for group, name in names.items():
         if problem := _group_problem(survey, group, node):
             affected.setdefault(problem, []).append(name)
-    return reasons + [f"{', '.join(groups)}: {problem}" for problem, groups in affected.items()]
+    return reasons + [f"{format_groups(groups)}: {problem}" for problem, groups in affected.items()]
 
 
 def _only_copy_reasons(survey: Survey, node: int) -> Iterator[str]:
@@ -98,8 +105,10 @@ def _future_voters(survey: Survey, led: GroupStatus) -> set[int]:
     members = [member for member in survey.view.newest_status().members if not member.leaving]
     successors = {member.replaces: member.node for member in members if member.replaces is not None}
     voters = {successors.get(member.node, member.node) for member in members if member.voter or member.resyncing}
+    data_nodes = {member.node for member in members if member.data_node}
     if shard_of(led.name) is None:
-        return voters
+        return voters - data_nodes
+    voters |= data_nodes
     shards = survey.shards.shards if survey.shards is not None else ()
     replicas = next((shard.replicas for shard in shards if shard.group == led.group), (*led.voters, *led.learners))
     return voters & {successors.get(node, node) for node in replicas}

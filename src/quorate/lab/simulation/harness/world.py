@@ -285,6 +285,7 @@ class World:
                 unsynced_count = self.cluster.kill(node)
                 self._count_crash(node, unsynced_count, power_loss=False)
             release()
+            self._start_unless_held(node)  # `heal` may have cleared the hold while the node was still stopping.
 
         return undo
 
