@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import itertools
 import sys
 from collections import Counter
@@ -213,6 +214,7 @@ def main() -> None:
     for size in arguments.nodes:
         with isolated_run():
             traffic = measure(size, arguments.rate, arguments.duration)
+            gc.collect()  # This finalizes the tasks of the dead machines.
         results.append(traffic)
         print(
             f"{size:3} nodes: {traffic.bytes:9,.0f} bytes {traffic.entries:5,.0f} log entries "

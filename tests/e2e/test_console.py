@@ -146,7 +146,6 @@ def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     page.goto(operator.url.partition("#")[0])
     page.get_by_role("heading", name="Healthy data nodes: 94 of 97").wait_for()
     playwright.expect(page.locator(".machine h2")).to_have_text([f"Node {node}" for node in (0, 1, 2, 42, 98, 99)])
-    page.screenshot(path="/tmp/w/scale.png", full_page=True)
     page.get_by_role("button", name="Show all nodes").dispatch_event("click")
     playwright.expect(page.locator(".machine")).to_have_count(100, timeout=60_000)
     page.close()

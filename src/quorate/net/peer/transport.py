@@ -137,7 +137,7 @@ class PeerLink:
         self._events = events
         self._max_frame_bytes = max_frame_bytes
         self._encoder = FrameEncoder()
-        self._queue: list[Any] = []
+        self.queue: list[Any] = []
         self._connection: _OutgoingConnection | None = None
         self._replacement_task: asyncio.Task[_OutgoingConnection | None] | None = None
         """The task that dials a replacement for the current connection."""
@@ -149,17 +149,13 @@ class PeerLink:
     def enqueue(self, item: Any) -> None:
         """Queue `item` until the caller's next `flush`. Drop it if the peer is not connected."""
         if self.is_connected:
-            self._queue.append(item)
-
-    @property
-    def has_queued(self) -> bool:
-        return bool(self._queue)
+            self.queue.append(item)
 
     def flush(self) -> None:
         """Send all queued items as one frame."""
-        if not self._queue:
+        if not self.queue:
             return
-        items, self._queue = self._queue, []
+        items, self.queue = self.queue, []
         connection = self._connection
         if connection is None or connection.transport is None:
             return
@@ -326,7 +322,7 @@ class PeerLink:
         connection, self._connection = self._connection, None
         self.is_connected = False
         self.peer_incarnation = None
-        self._queue.clear()
+        self.queue.clear()
         if connection is not None:
             connection.abort()
 
@@ -431,14 +427,15 @@ class PeerTransport:
     def has_queued(self) -> bool:
         """Whether any link has queued messages."""
         for link in self.links.values():  # noqa: SIM110 (every flush calls this, and a generator is three times slower)
-            if link.has_queued:
+            if link.queue:
                 return True
         return False
 
     def flush(self) -> None:
         """Send one frame to each peer that has queued messages."""
         for link in self.links.values():
-            link.flush()
+            if link.queue:  # In a large cluster, nearly all are empty.
+                link.flush()
 
     async def stop(self) -> None:
         self._is_running = False

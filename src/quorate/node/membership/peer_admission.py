@@ -21,6 +21,7 @@ import enum
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final, NoReturn
 
 from quorate.common.runtime import format_version
@@ -100,6 +101,8 @@ class PeerAdmission:
         self._config = config
         self._identity = identity
         self._store = store
+        self._voters = frozenset[NodeId]()
+        self._voters_source: tuple[ClusterStore, int] | None = None
         self._services = tuple(services)
         self._has_fixed_services = has_fixed_services
         self._is_disk_hung = is_disk_hung
@@ -230,9 +233,12 @@ class PeerAdmission:
         store = self._newest_store()
         return sorted({self.node, *store.members, *store.leaving} if store.version else {self.node, *self.addresses()})
 
-    def known_voters(self) -> list[NodeId]:
+    def known_voters(self) -> frozenset[NodeId]:
         """Return the members whose replicas of shards vote, as far as they are known without a quorum."""
-        return self._newest_store().shard_voters
+        store = self._newest_store()
+        if self._voters_source != (store, store.version):  # A router asks once for each shard.
+            self._voters_source, self._voters = (store, store.version), frozenset(store.shard_voters)
+        return self._voters
 
     def known_data_nodes(self) -> set[NodeId]:
         """Return the data nodes, as far as they are known without a quorum."""
@@ -643,6 +649,7 @@ def _is_same_address(recorded: str, advertised: str) -> bool:
         return False
 
 
+@lru_cache(maxsize=1024)  # Every new connection and membership change updates the links to all peers.
 def parse_endpoint(address: str) -> tuple[str, int]:
     """Parse an address into `(host, port)`. Raises `ValueError` if it is malformed."""
     parsed: Address = parse_address(address)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from functools import lru_cache
 from typing import Final
 
 _ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]{1,253})):([0-9]{1,5})", re.ASCII)
 
 
+@lru_cache(maxsize=1024)  # Each new address is compared with those of all members.
 def normalize_address(text: str) -> str:
     """Return the canonical `host:port` form of an address.
 
