@@ -56,7 +56,7 @@ function header() {
 
 function connectionAlert() {
   if (!state.isDisconnected || state.needsLogin) return [];
-  const others = (localReport()?.members ?? []).filter((member) => member.node !== state.hello.node && addressOf(member));
+  const others = (localReport()?.members ?? []).filter((member) => member.node !== state.hello.node && addressOf(member)).slice(0, 9); // enough, even in a large cluster
   return make(
     "p",
     {},
