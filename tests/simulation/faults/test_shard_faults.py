@@ -128,7 +128,7 @@ def test_shards_are_recovered_and_checked(protocol: str) -> None:
     options = PlanOptions(
         protocol, "objects", nodes=5, clients=3, operations_per_s=10, duration_s=7, faults=(), shards=2
     )
-    result = run(msgspec.structs.replace(generate_plan(1, options), injections=injections))
+    result = run(msgspec.structs.replace(generate_plan(1, options), injections=injections, core_nodes=5))
     assert result.violation is None
     assert result.coverage[SHARDS_RECOVERED_KEY]
 

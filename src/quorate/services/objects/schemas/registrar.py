@@ -34,6 +34,10 @@ MAX_RETRY_DELAY_S: Final = 1.0
 RECHECK_DELAY_S: Final = 2.0
 MAX_RECHECK_DELAY_S: Final = 60.0
 """Refused code is checked again at growing intervals, because the data that it cannot read may be gone by then."""
+MAX_RACING_MEMBERS: Final = 9
+"""In a larger cluster, new members register in the order of their IDs. Each registration invalidates all concurrent
+ones, so 100 nodes that raced would submit about 5,000 commands.
+"""
 SCAN_TIMEOUT_S: Final = 60.0
 MIN_RETIREMENT_TIMEOUT_MS: Final = 3_000
 """A `Retirement` may take this long, plus twice the duration of the first scan."""
@@ -231,6 +235,9 @@ class SchemaRegistrar:
     async def _register(self, schema: Schema) -> None:
         """Try to register a schema, until a change of the registry cancels this task."""
         retry_delay_s, recheck_delay_s = RETRY_DELAY_S, RECHECK_DELAY_S
+        if len(members := self._host.members()) > MAX_RACING_MEMBERS:
+            ahead = [node for node in members if node < self._host.node_id and node not in self._registry.members]
+            await asyncio.sleep(RETRY_DELAY_S * sum(map(self._host.is_connected, ahead)))
         while True:
             problems: tuple[str, ...] = ()
             with contextlib.suppress(TimeoutError):
