@@ -12,8 +12,11 @@ import httpx
 import pytest
 
 import quorate
+from quorate.crdt.context import CausalContext
 from quorate.net.http1.batch import BATCH_PATH
 from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.objects.protocol.causal_token import ClientToken
+from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.http import batches
 
 RELEASED = threading.Event()
@@ -194,3 +197,12 @@ def test_only_part_of_a_burst_is_batched(
 def test_retries_cannot_leave_the_test_server(server: quorate.Server) -> None:
     """It must not advertise the default port, on which a development server may be listening."""
     assert dict(server._make_config().advertised_addresses(["objects"])) == {"objects": server.objects.split("//")[1]}
+
+
+def test_batch_cannot_multiply_the_work_for_a_large_token(server: quorate.Server) -> None:
+    contexts = tuple(SlotContext(2 * n, 2 * n + 1, CausalContext({"a": (0, 1), "b": (0, 1)})) for n in range(8192))
+    with httpx.Client(base_url=server.objects, timeout=60) as http:
+        for count, status in (20, 200), (len(contexts), 429):
+            headers = {"quorate-token": str(ClientToken(contexts=contexts[:count]))}
+            body = [["POST", "/account/a/add", "", '{"amount": 1}']] * 32
+            assert http.post(BATCH_PATH, json=body, headers=headers).status_code == status

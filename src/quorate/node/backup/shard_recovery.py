@@ -91,7 +91,8 @@ def replace_omitted_shards(members: ClusterStore, load: Callable[[int], object],
     """Give the empty stores of the groups that a partial backup omits their slots, so that each slot has one owner.
 
     The map may not have recorded the latest move yet. A source that is in the backup still has that move's rows, and
-    sends them again. If only the target is in the backup and has adopted the slots, the empty source gives them up.
+    sends them again. An empty source releases the slots at once: the target may hold some of their rows, which a
+    cancellation would leave there, to reappear in a later reshard.
     """
     shard_map = members.shard_map or ShardMap({})
 
@@ -108,7 +109,8 @@ def replace_omitted_shards(members: ClusterStore, load: Callable[[int], object],
         adopter = store_of(move.target).ownership
         if adopter.version == move.version:
             adopted_end = next(end for start, end, _ in adopter.ranges() if start <= move.start < end)
-            store_of(move.source).skip_move(replace(move, end=min(adopted_end, move.end)))
+            move = replace(move, end=min(adopted_end, move.end))
+        store_of(move.source).skip_move(move)
 
 
 def revision_bumps(

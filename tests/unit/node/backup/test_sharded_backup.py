@@ -295,14 +295,14 @@ def test_partial_backup_omits_the_shards_without_a_quorum_and_restores_them_empt
 
 
 @pytest.mark.parametrize("adopted_count", [0, 10])
-def test_omitted_source_of_a_slot_move_owns_only_the_slots_that_were_not_adopted(adopted_count: int) -> None:
+def test_omitted_source_of_a_slot_move_releases_the_slots_whose_rows_may_have_arrived(adopted_count: int) -> None:
     members, source, target = ClusterStore(), ObjectsStore(0), ObjectsStore(1)
     shard_map = ShardMap({0: 5, 1: 6}, 1, target=(SlotRange(0, 100, 1), SlotRange(100, SLOT_COUNT, 0)))
     members.sharding = ShardingState(shard_map=shard_map)
     if adopted_count:
         target.ownership.adopt(SlotMove(2, 0, 1, 0, adopted_count))
     replace_omitted_shards(members, {5: source, 6: target}.get, [5])
-    assert [(start, end) for start, end, _ in source.ownership.ranges()] == [(adopted_count, SLOT_COUNT)]
+    assert [(start, end) for start, end, _ in source.ownership.ranges()] == [(adopted_count or 100, SLOT_COUNT)]
 
 
 def test_restore_advances_past_the_revisions_of_an_omitted_shard_that_was_once_recovered() -> None:

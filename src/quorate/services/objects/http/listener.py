@@ -300,7 +300,7 @@ class HttpListener:
                 if request.path == BATCH_PATH:
                     handler = partial(self._handle_request, batch=options)
                     return self._batches.handle(
-                        request, with_audit_log(handler, self._config.audit, self._principal_of)
+                        request, options.token, with_audit_log(handler, self._config.audit, self._principal_of)
                     )
                 return self._reject_if_leaderless(request) or self._post(request, options, found)
             if self._cors is not None and is_preflight(request):

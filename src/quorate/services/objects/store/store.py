@@ -827,7 +827,7 @@ class ObjectsStore:
         self.ownership = Ownership(ranges, shard_map.version)
 
     def skip_move(self, move: SlotMove) -> None:
-        """Release the slots of a move after `take_over`, because the move's target has adopted them already."""
+        """Release the slots of a move after `take_over`, because the move's target may have their rows already."""
         self.ownership.release(move)
 
     def checksum_parts(self) -> Iterator[bytes]:
