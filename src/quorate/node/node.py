@@ -198,7 +198,7 @@ class Node:
             handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input
         )
         event_log = self.event_log = self._monitor.event_log
-        self.peer_status = self._build_peer_tracker()
+        self.peer_status: PeerTracker = self._build_peer_tracker()
         reporter = self._reporter = self._build_status_reporter()
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
