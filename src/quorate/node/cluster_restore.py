@@ -63,7 +63,8 @@ def plan_cluster(
     for group in source.local_groups:
         for shard, _, size_bytes in _local_parts(path, source, group):
             sizes[shard] += size_bytes
-    layout, largest_first = Layout(labels, [*labels], state.leader_zone), [shard for shard, _ in sizes.most_common()]
+    layout = Layout(labels, [*labels], state.leader_zone, store.data_nodes)
+    largest_first = [shard for shard, _ in sizes.most_common()]
     try:
         placement = place_new_shards(layout, {}, largest_first, min(state.replica_count, len(members)))
     except PlacementError as error:

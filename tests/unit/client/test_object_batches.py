@@ -200,7 +200,7 @@ def test_retries_cannot_leave_the_test_server(server: quorate.Server) -> None:
 
 
 def test_batch_cannot_multiply_the_work_for_a_large_token(server: quorate.Server) -> None:
-    contexts = tuple(SlotContext(2 * n, 2 * n + 1, CausalContext({"a": (0, 1), "b": (0, 1)})) for n in range(8192))
+    contexts = tuple(SlotContext(2 * n, 2 * n + 1, CausalContext({"a": (0, 1), "b": (0, 1)})) for n in range(2_048))
     with httpx.Client(base_url=server.objects, timeout=60) as http:
         for count, status in (20, 200), (len(contexts), 429):
             headers = {"quorate-token": str(ClientToken(contexts=contexts[:count]))}

@@ -31,8 +31,8 @@ MAX_CONTEXTS_CHARS: Final = 12_000
 """The longest eventual part that a node accepts. It must fit in a request's head."""
 MAX_PLAIN_RANGES: Final = 16
 """A token with more ranges of slots is compressed."""
-MAX_COLUMN_NUMBERS: Final = 16_384
-"""Limits the work of parsing a compressed token."""
+MAX_COLUMN_NUMBERS: Final = 4_096
+"""Limits the work of parsing a compressed token to about that of the longest plain one."""
 MAX_INTERVALS: Final = 16
 """The number of intervals per replica ID that a response adds to a token."""
 
