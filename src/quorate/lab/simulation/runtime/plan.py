@@ -131,7 +131,7 @@ def _plan_errors(plan: Plan) -> Iterator[str]:
     except ValueError as error:
         yield f"protocol: {error}"
     if not 1 <= plan.nodes <= MAX_MEMBERS:
-        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_MEMBERS}"
+        yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_CORE_NODES}, or to {MAX_MEMBERS} with shards"
     if not 1 <= plan.core_count() <= min(plan.nodes, MAX_CORE_NODES):
         yield f"core_nodes is {plan.core_nodes}; it must be from 1 to {min(plan.nodes, MAX_CORE_NODES)}"
     if plan.core_count() < plan.nodes and plan.shards == 1:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Sequence
 from typing import Final
 
@@ -68,6 +69,8 @@ class Resolver:
 
     def finish(self, attempt: Attempt, participants: Sequence[ShardId], is_committed: bool | None) -> None:
         """Start telling the participants the outcome. If it is unknown, they ask the primary by themselves."""
+        if isinstance(sys.exception(), GeneratorExit):
+            return  # The caller is being garbage collected, possibly while another event loop runs.
         del self._running[attempt.id]
         if is_committed is not None:
             self.committed_count += is_committed
