@@ -25,7 +25,7 @@ def read(tmp_path: Path, text: str) -> Plan:
     ("changes", "expected_error"),
     [
         ({"protocol": "telepathy"}, "protocol: unknown protocol 'telepathy': expected raft"),
-        ({"nodes": 101}, "nodes is 101; it must be from 1 to 100"),
+        ({"nodes": 101}, "nodes is 101; it must be from 1 to 9, or to 100 with shards"),
         ({"nodes": 10}, "nodes is 10, which includes data nodes; they need the objects service and at least 2 shards"),
         ({"core_nodes": 4}, "core_nodes is 4; it must be from 1 to 3"),
         ({"clients": 0}, "clients is 0; it must be from 1 to 250"),
