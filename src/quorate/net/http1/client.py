@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Final
 
 import h11
@@ -218,12 +219,8 @@ class HttpConnection:
             return response
         # h11 can only parse the response if it has seen the request.
         parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=READ_BYTES)
-        encoded = [(name.encode(), value.encode("latin-1")) for name, value in fields]
-        for event in (
-            h11.Request(method=method, target=path, headers=encoded),
-            h11.Data(data=body),
-            h11.EndOfMessage(),
-        ):
+        relevant = tuple([field for field in fields if field[0].lower() in ("connection", "upgrade")])
+        for event in _minimal_request(method, relevant):
             parser.send(event)
         parser.receive_data(data)
         return await self._read_response(parser, on_data, pause_bytes)
@@ -282,3 +279,10 @@ class HttpConnection:
                 raise ConnectionError("the server switched to another protocol")
         self.is_reusable = parser.our_state is h11.DONE and parser.their_state is h11.DONE
         return ClientResponse(status, headers, bytes(body))
+
+
+@lru_cache(maxsize=16)
+def _minimal_request(method: str, fields: tuple[tuple[str, str], ...]) -> tuple[h11.Request, h11.EndOfMessage]:
+    """Return the parts of a request that affect how h11 parses the response. Validating every header is slow."""
+    headers = [("host", b"-"), *[(name, value.encode("latin-1")) for name, value in fields]]
+    return h11.Request(method=method, target="/", headers=headers), h11.EndOfMessage()

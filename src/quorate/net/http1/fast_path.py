@@ -104,16 +104,26 @@ def encode_head(start_line: str, headers: Iterable[tuple[str, str]]) -> bytes:
 def encode_simple_response(response: Response) -> bytes:
     """Encode a response on a connection that stays open."""
     prefix = _response_prefix(response.status, response.content_type, response.headers)
-    return b"%b%d\r\n\r\n%b" % (prefix, len(response.body), response.body)
+    return b"%bcontent-length: %d\r\n\r\n%b" % (prefix, len(response.body), response.body)
+
+
+def encode_chunked_head(content_type: str, headers: tuple[tuple[str, str], ...]) -> bytes:
+    """Encode the head of a successful response whose body follows in chunks."""
+    return _response_prefix(HTTPStatus.OK, content_type, headers) + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+def encode_chunk(data: bytes) -> bytes:
+    """Encode one chunk of a body. An empty chunk ends the body (RFC 9112, section 7.1)."""
+    return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 @lru_cache(maxsize=256)
 def _response_prefix(status: HTTPStatus, content_type: str, extra_headers: tuple[tuple[str, str], ...]) -> bytes:
-    """Return the response head up to the Content-Length value. Raise ValueError if a field contains a line break."""
+    """Return the response head without its framing field. Raise ValueError if a field contains a line break."""
     # Headers that hold an index or a token rarely repeat, so this is written for speed although it is cached.
     head = f"{_STATUS_LINES[status]}\r\ncontent-type: {content_type}\r\n"
     for name, value in extra_headers:
         head += f"{name}: {value}\r\n"
     if not head.count("\n") == head.count("\r") == len(extra_headers) + 2:
         encode_head("", (("content-type", content_type), *extra_headers))  # This raises the error.
-    return f"{head}content-length: ".encode("latin-1")
+    return head.encode("latin-1")

@@ -23,7 +23,7 @@ from quorate.common.runtime.memory import BUFFERS, MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.common.runtime.steps import Steps
 from quorate.common.security.principal import ANONYMOUS, Principal, principal_of
-from quorate.net.http1.fast_path import SimpleRequestParser, encode_simple_response
+from quorate.net.http1.fast_path import SimpleRequestParser, encode_chunk, encode_chunked_head, encode_simple_response
 from quorate.net.http1.messages import (
     CONNECTION_CLOSE,
     TOO_MANY_CONNECTIONS,
@@ -588,18 +588,21 @@ class HttpConnection(asyncio.Protocol):
             if self._transport is None:
                 return
             self._record(HTTPStatus.OK)
-            self._replay_to_h11()
             headers, self._response_headers = tuple(dict.fromkeys((*stream.headers, *self._response_headers))), ()
             subscription, timeout_s = stream.subscription, self._options.drain_timeout_s
             if subscription is not None:
                 self._is_subscribed = True
                 headers, timeout_s = (*headers, CONNECTION_CLOSE), subscription.stall_timeout_s
-            self._write(self._encode_head(HTTPStatus.OK, stream.content_type, headers))
+            if self._simple_request and CONNECTION_CLOSE not in headers:
+                self._write(encode_chunked_head(stream.content_type, headers))
+            else:
+                self._replay_to_h11()
+                self._write(self._encode_head(HTTPStatus.OK, stream.content_type, headers))
             if self._wants_body():
                 async for chunk in stream.chunks:
                     self.check_authorization()
                     if chunk:
-                        self._write(self._h11.send(h11.Data(data=chunk)))
+                        self._write_chunk(chunk)
                     del chunk  # The next one may take long.
                     if subscription is None:  # Yield even if the client reads quickly. Events are awaited anyway.
                         await self._server.scheduler.turn(Priority.FOREGROUND, self._server, work=50)
@@ -614,12 +617,19 @@ class HttpConnection(asyncio.Protocol):
                         _log.info("closing %s: it has not read its events for %g s", self.peer, timeout_s)
                         self._write(self._h11.send(h11.Data(data=subscription.stall_chunk)))
                         break
-                self._write(self._h11.send(h11.EndOfMessage()))
+                self._write_chunk(b"")
             self._finish_exchange()
         finally:
             stream.on_close()
             if inspect.isasyncgen(stream.chunks):
                 await stream.chunks.aclose()
+
+    def _write_chunk(self, data: bytes) -> None:
+        """Write a part of a streamed body, or end the body if `data` is empty."""
+        if self._simple_request:
+            self._write(encode_chunk(bytes(data)))
+        else:
+            self._write(self._h11.send(h11.Data(data=data) if data else h11.EndOfMessage()))
 
     def _replay_to_h11(self) -> None:
         """Feed a fast-path request to h11, so that h11 can send the response."""
@@ -717,7 +727,7 @@ class HttpConnection(asyncio.Protocol):
         if self._body_bytes or self._held_bytes:
             self._body_bytes = 0
             self.set_held_bytes(0)
-        if self._simple_request:
+        if self._simple_request and not self._server.is_stopping:
             self._simple_request = b""
         elif self._h11.our_state is h11.DONE and self._h11.their_state is h11.DONE and not self._server.is_stopping:
             self._h11.start_next_cycle()
