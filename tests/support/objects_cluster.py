@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import quorate
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster
+from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.workloads.objects.worker_process import (
     METHOD_TIMEOUT_S,
@@ -230,3 +231,15 @@ def sharded_cluster(node_count: int, shard_count: int, replica_count: int | None
     cluster = Cluster(node_count=node_count, **options)
     cluster.reshard(shard_count, replica_count)
     return cluster
+
+
+class SynchronizedCluster(Cluster):
+    """A cluster whose nodes have the same wall clock as their workers, so that tasks become due on time."""
+
+    def boot(self, node: int) -> None:
+        super().boot(node)
+        machine = self.nodes.machine(node)
+        machine.wall_offset_ms += self._wall_ms() - machine.wall_ms()
+
+    def _wall_ms(self) -> int:
+        return EPOCH_MS + int(self.simulation.now_s * 1000)

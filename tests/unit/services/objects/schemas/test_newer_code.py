@@ -14,7 +14,7 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.listener import HttpListener
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import SynchronizedCluster
 
 OLD = """
 import asyncio, quorate
@@ -66,7 +66,7 @@ def definitions(source: str) -> list[object]:
     return [*namespace.values()]
 
 
-class Shop(Cluster):
+class Shop(SynchronizedCluster):
     """Four nodes, of which the last has newer code and leads no shard."""
 
     def __init__(self, shard_count: int) -> None:
@@ -154,10 +154,9 @@ def test_requests_are_retryable_and_tasks_wait_without_a_newer_node(shop: Shop) 
         assert shop.http(*request, idempotency_key=f"key-{number}")[0] in (503, 504)
     assert shop.http("POST", "/stock/e/add", {"count": 1}) == (200, 1)
     assert shop.http("POST", "/stock/e/missing")[0] == shop.http("POST", "/missing")[0] == 404
-    for machine in map(shop.nodes.machine, shop.routers()):
-        machine.wall_offset_ms += 3_600_000  # The simulated clocks differ by many minutes.
     shop.sleep(5)
     assert [(task.state, task.attempts) for task in shop.tasks().tasks] == 6 * [("pending", 0)]
+    assert all("newer code" in str(task.error) for task in shop.tasks().tasks)
 
     shop.deploy(NEW_NODE, NEW)
     shop.wait_until(lambda: not shop.tasks().tasks)

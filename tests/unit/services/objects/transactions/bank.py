@@ -11,12 +11,11 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import extend_to_slot
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
 from quorate.services.objects.shard import ShardFrontend
-from tests.support.objects_cluster import Cell, Cluster
+from tests.support.objects_cluster import Cell, SynchronizedCluster
 
 
 @quorate.transaction
@@ -61,7 +60,7 @@ async def schedule(t: quorate.Transaction, keys: list[str], payer: str = "", nam
         t.later(name=name).cancel()
 
 
-class Bank(Cluster):
+class Bank(SynchronizedCluster):
     """A cluster that by default has three shards, each with a single replica on its own node."""
 
     def __init__(self, node_count: int = 3, shard_count: int = 3, replica_count: int = 1, **options: Any) -> None:
@@ -73,15 +72,6 @@ class Bank(Cluster):
             self.reshard(shard_count, replica_count)
             self.wait_until(lambda: all(len(self.replicas(shard)) == replica_count for shard in self.shard_ids))
             self.sleep(0.5)
-
-    def boot(self, node: int) -> None:
-        """Start a node whose clock agrees with those of the workers, so that tasks become due on time."""
-        super().boot(node)
-        machine = self.nodes.machine(node)
-        machine.wall_offset_ms += self._wall_ms() - machine.wall_ms()
-
-    def _wall_ms(self) -> int:
-        return EPOCH_MS + int(self.simulation.now_s * 1000)
 
     def key(self, shard: int, prefix: str = "cell") -> str:
         """Return a new key that belongs to a shard."""
