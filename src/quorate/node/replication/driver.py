@@ -59,6 +59,10 @@ ROUND_GAP_ITERATIONS = 16
 """The event loop iterations between two rounds, in which the results of one lead to the commands of the next. Unlike a
 timer, they take only microseconds if the node has nothing else to do.
 """
+MAX_ROUND_GAP_S = 0.1
+"""The next round begins after this time even if other work, such as another API's load, makes the iterations long.
+With 20 ms, the cross-shard transfers of a saturated node needed a quarter more entries.
+"""
 LATE_TICK_MS = 50
 """A tick that is later than this is deferred until the sockets have been read, because they may hold messages from the
 leader.
@@ -108,11 +112,11 @@ class _ProposalRounds:
         assert self._timer is not None
         self._timer.cancel()
         self._group_ids = []
-        self._open_after(ROUND_GAP_ITERATIONS)
+        self._open_after(ROUND_GAP_ITERATIONS, self._loop.time() + MAX_ROUND_GAP_S)
 
-    def _open_after(self, iterations: int) -> None:
-        if iterations:
-            self._loop.call_soon(self._open_after, iterations - 1)
+    def _open_after(self, iterations: int, deadline_s: float) -> None:
+        if iterations and self._loop.time() < deadline_s:
+            self._loop.call_soon(self._open_after, iterations - 1, deadline_s)
         else:
             self.is_open = True
             self._on_open()
