@@ -417,12 +417,13 @@ class ObjectsRouter:
         self.locator.tick(now_ms)
         self._forwarder.tick(now_ms)
         self._handed_work.tick(now_ms)
-        total_bytes = self._used_bytes()
+        used_bytes = {shard_id: shard.quota.used_bytes() for shard_id, shard in self.shards.items()}
+        total_bytes = sum(used_bytes.values()) + self.local_state.used_bytes
         full_peers = self.eventual.full_peers = self._full_peers()
         self.eventual.shards_bytes = total_bytes - self.local_state.used_bytes
         for shard_id, shard in self.shards.items():
             shard.quota.shard_count = len(self.shards)
-            shard.quota.other_shards_bytes = total_bytes - shard.quota.used_bytes()
+            shard.quota.other_shards_bytes = total_bytes - used_bytes[shard_id]
             shard.quota.has_full_replica = any(peer in self._context.host.replicas(shard_id) for peer in full_peers)
         self.eventual.tick(now_ms)
 

@@ -8,6 +8,9 @@ from typing import Any
 
 from quorate.common.runtime.deadlines import SLOTS_PER_S, DeadlineQueue
 
+MIN_SHARED_TIMEOUT_S = 0.2
+"""A shorter timeout gets its own timer, because the shared one would take away too much of it."""
+
 
 class BackgroundTasks:
     """A set of asyncio tasks that nothing awaits. An exception in one of them stops the node."""
@@ -39,19 +42,21 @@ class Timeouts:
         self._deadlines = DeadlineQueue(_expire)
 
     def after(self, timeout_s: float) -> _Timeout:
-        """Return a context manager that raises `TimeoutError` after this time, or up to 10 ms earlier.
+        """Return a context manager that raises `TimeoutError` after this time, or up to 10 ms earlier if it is long.
 
         It is never late, so that a request's own error precedes the less precise one of the node that forwarded it.
         """
+        if timeout_s < MIN_SHARED_TIMEOUT_S:
+            return _Timeout(None, timeout_s)
         return _Timeout(self._deadlines, timeout_s - 1 / SLOTS_PER_S)
 
 
 class _Timeout:
     """Cancels the current task at a deadline, and turns that cancellation into a `TimeoutError`."""
 
-    __slots__ = ("_deadline_s", "_deadlines", "is_expired", "task")
+    __slots__ = ("_deadline_s", "_deadlines", "_timer", "is_expired", "task")
 
-    def __init__(self, deadlines: DeadlineQueue[_Timeout], timeout_s: float) -> None:
+    def __init__(self, deadlines: DeadlineQueue[_Timeout] | None, timeout_s: float) -> None:
         task = asyncio.current_task()
         assert task is not None
         self.task = task
@@ -60,12 +65,17 @@ class _Timeout:
         self._deadline_s = task.get_loop().time() + timeout_s
 
     def __enter__(self) -> None:
-        self._deadlines.add(self, self._deadline_s)
+        if self._deadlines is None:
+            self._timer = self.task.get_loop().call_at(self._deadline_s, _expire, [self])
+        else:
+            self._deadlines.add(self, self._deadline_s)
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        if not self.is_expired:
+        if self._deadlines is None:
+            self._timer.cancel()
+        else:
             self._deadlines.remove(self, self._deadline_s)
-        elif self.task.uncancel() == 0 and error_type is asyncio.CancelledError:
+        if self.is_expired and self.task.uncancel() == 0 and error_type is asyncio.CancelledError:
             raise TimeoutError
 
 

@@ -1,4 +1,4 @@
-"""Tests that concurrent cross-shard transactions share log entries."""
+"""Tests that concurrent transactions share log entries and timers."""
 
 from __future__ import annotations
 
@@ -29,3 +29,14 @@ def test_concurrent_transfers_share_log_entries() -> None:
     bank.settle()
     assert entry_count() - before < 1.9 * len(pairs), "on its own, a transfer needs three entries"
     assert bank.counts(*pairs[0], *pairs[-1]) == [-1, 1, -1, 1]
+
+
+def test_transaction_gets_all_of_a_short_timeout() -> None:
+    bank = Bank(node_count=1, shard_count=1)
+    source, to = bank.key(0), bank.key(0)
+    bank.value(bank.start("transfer", 0, source=source, to=to))
+    for _ in range(20):
+        start_s = bank.simulation.now_s
+        result = bank.result(bank.start("transfer", 0, timeout_s=0.008, source=source, to=to))
+        assert result.problem is None or bank.simulation.now_s - start_s >= 0.0079, result.problem
+        bank.sleep(0.023)
