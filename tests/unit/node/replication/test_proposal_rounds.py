@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+from unittest.mock import patch
 
 from quorate.node.replication.driver import MAX_ROUND_GAP_S, _ProposalRounds
 
@@ -13,8 +13,9 @@ def test_long_loop_iterations_do_not_multiply_the_gap_between_rounds() -> None:
         rounds = _ProposalRounds(lambda: None)
         rounds.begin([1, 2])
         rounds.on_commit(2)
-        time.sleep(1.1 * MAX_ROUND_GAP_S)  # noqa: ASYNC251
-        await asyncio.sleep(0)
+        loop = asyncio.get_running_loop()
+        with patch.object(loop, "time", return_value=loop.time() + MAX_ROUND_GAP_S):
+            await asyncio.sleep(0)
         assert rounds.is_open
 
     asyncio.run(scenario())
