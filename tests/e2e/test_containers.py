@@ -12,6 +12,7 @@ import subprocess
 import threading
 import uuid
 from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -21,7 +22,6 @@ import pytest
 import yaml
 
 import quorate
-from quorate.node.config.variables import resolve_config
 from tests.support.consul_http import call_consul
 from tests.support.e2e.cluster import eventually, running
 from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
@@ -47,7 +47,9 @@ def copy_manifests(directory: Path, *, with_consul: bool) -> Path:
 
 
 def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    objects = render(copy_manifests(tmp_path, with_consul=True))  # The component only adds to the base.
+    manifests = copy_manifests(tmp_path, with_consul=True)  # The components only add to the base.
+    edit(manifests / "kustomization.yaml", "[consul]", "[consul, data-nodes]")
+    objects = render(manifests)
     require_program("kube-apiserver")
     [node] = make_cluster(1, services=("etcd",)).start().nodes
     # The controller that creates each namespace's service account does not run.
@@ -67,7 +69,7 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
             create(item)
 
         # Pod Security is enforced on pods only, so create what the StatefulSet controller would.
-        [spec] = [item["spec"] for item in objects if item["kind"] == "StatefulSet"]
+        [spec, _] = [item["spec"] for item in objects if item["kind"] == "StatefulSet"]
         [claim] = spec["volumeClaimTemplates"]
         create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim})
         name, pod_spec = claim["metadata"]["name"], spec["template"]["spec"]
@@ -105,26 +107,62 @@ def test_network_policy_admits_the_documented_connections() -> None:
     assert sources["etcd"] == sources["zookeeper"] == [{"namespaceSelector": {}}], "Kustomize must add no label"
 
 
-def test_data_node_pods_get_a_valid_configuration(tmp_path: Path) -> None:
-    manifests = copy_manifests(tmp_path, with_consul=False)
+def test_data_node_pods_join_and_are_drained_by_scaling(tmp_path: Path) -> None:
+    require_program("kubectl")
+    run_isolated(scale_data_nodes, tmp_path)
+
+
+def scale_data_nodes(directory: Path) -> None:
+    """Each shard has one replica, so a pod that left without a drain would take its data along."""
+    manifests = copy_manifests(directory, with_consul=False)
     edit(manifests / "kustomization.yaml", "# components: [consul]", "components: [data-nodes]")
-    edit(manifests / "settings.env", "# QUORATE_OBJECTS_CODE", "QUORATE_OBJECTS_CODE")
-    objects = {(item["kind"], item["metadata"]["name"]): item for item in render(manifests)}
-    core, data = (objects["StatefulSet", name]["spec"] for name in ("quorate", "quorate-data"))
-    assert data["template"]["metadata"]["labels"].items() > core["selector"]["matchLabels"].items()
-    assert data["volumeClaimTemplates"] == core["volumeClaimTemplates"]
-    [container], index = data["template"]["spec"]["containers"], data["ordinals"]["start"]
-    assert container["image"] == core["template"]["spec"]["containers"][0]["image"]
-    variables = objects["ConfigMap", container["envFrom"][0]["configMapRef"]["name"]]["data"]
-    variables |= {"POD_NAMESPACE": "quorate", "POD_INDEX": str(index), "QUORATE_NODE": f"quorate-data-{index}"}
-    expand = partial(re.compile(r"\$\((\w+)\)").sub, lambda match: variables[match[1]])
-    for entry in container["env"]:
-        if "value" in entry:
-            variables[entry["name"]] = expand(entry["value"])
-    overrides = dict(expand(argument).removeprefix("--set=").split("=") for argument in container["args"][1:])
-    config = resolve_config(None, variables, overrides)
-    assert (config.role, config.services, [*config.members]) == ("data", ("objects",), [0, 1, 2, 100])
-    assert config.members[config.node].host == f"quorate-data-100.{data['serviceName']}.quorate.svc"
+    code = ROOT / "tests" / "support" / "e2e" / "documents.py"
+    edit(manifests / "settings.env", "zookeeper,etcd", "etcd,objects")
+    edit(manifests / "settings.env", "# QUORATE_OBJECTS_CODE=/app/shop.py\n# ", f"QUORATE_OBJECTS_CODE={code}\n")
+    create_certificates()
+    shell(
+        """for id in 100 101 102; do quorate certs node $id quorate-data-$id.quorate-nodes.quorate.svc 127.0.0.1; done
+        quorate certs node 999 kubernetes.default.svc; mkdir drain api; cp tls/ca.pem api/ca.crt; cd quorate-certs
+        cp node-10* ../tls; cp operator-ann.pem ../drain/tls.crt; cp operator-ann.key ../drain/tls.key"""
+    )
+    secrets = {"quorate-tls": Path("tls"), "quorate-drain": Path("drain"), "kube-root-ca.crt": Path("api")}
+    core = StatefulSet(Network(directory), manifests, secrets)
+    data = StatefulSet(core.network, manifests, secrets, "quorate-data")
+    stateful_set = serve_api_files(core.network) / "apis/apps/v1/namespaces/quorate/statefulsets/quorate-data"
+    stateful_set.parent.mkdir(parents=True)
+    for index in range(3):
+        core.start(index)
+        data.start(100 + index)
+    core.wait_until_ready(0)
+    eventually(partial(operate, core, "shard reshard --shards 6 --replicas 1"), "there are shards", TIMEOUT_S, 1)
+    for index in data.pods:
+        data.wait_until_ready(index)
+    context = ssl.create_default_context(cafile="tls/ca.pem")
+    context.load_cert_chain("drain/tls.crt", "drain/tls.key")
+
+    def replica_counts() -> dict[int, int]:
+        with urlopen("https://quorate-0.quorate-nodes.quorate.svc:4181/shards", context=context) as response:
+            return {node["node"]: node["replica_count"] for node in json.load(response)["nodes"]}
+
+    eventually(lambda: [*replica_counts().values()] == 6 * [1], "every node has its share", TIMEOUT_S, 0.5)
+    stateful_set.write_text(json.dumps({"spec": data.spec | {"replicas": 1}}))
+    for index in (101, 102):
+        threading.Thread(target=data.run_pre_stop_hook, args=[index], daemon=True).start()
+    assert data.run_pre_stop_hook(100), "this pod only restarts"
+    assert [data.pods[index].process.wait(TIMEOUT_S) for index in (101, 102)] == [0, 0]
+    eventually(lambda: [*replica_counts()] == [0, 1, 2, 100], "the surplus nodes have left", TIMEOUT_S, 0.5)
+    eventually(partial(data.pods[100].execute, ["quorate", "status"]), "the cluster is healthy", TIMEOUT_S)
+
+
+def serve_api_files(network: Network) -> Path:
+    """Return a directory whose files stand in for the Kubernetes API."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain("quorate-certs/node-999.pem", "quorate-certs/node-999.key")
+    server = ThreadingHTTPServer(("10.244.0.1", 443), partial(SimpleHTTPRequestHandler, directory="served"))
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    network.publish([("10.244.0.1", "kubernetes.default.svc")])
+    return Path("served")
 
 
 def test_agent_manifests_match_those_of_the_servers(tmp_path: Path) -> None:
@@ -147,10 +185,14 @@ def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None
     run_isolated(operate_pods, tmp_path)
 
 
-def install(directory: Path, *, with_consul: bool = False) -> tuple[StatefulSet, Path]:
-    """Start the pods, and return them with their copy of the manifests."""
+def create_certificates() -> None:
     page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
     shell(re.findall(r"# certs\.sh\n(.*?)```", page, re.DOTALL)[0])
+
+
+def install(directory: Path, *, with_consul: bool = False) -> tuple[StatefulSet, Path]:
+    """Start the pods, and return them with their copy of the manifests."""
+    create_certificates()
     manifests = copy_manifests(directory, with_consul=with_consul)
     pods = StatefulSet(Network(directory), manifests, {"quorate-tls": directory / "tls", "quorate-consul": directory})
     pods.start(0)
@@ -256,7 +298,7 @@ def operate(pods: StatefulSet, command: str) -> bool:
     """Run a command as through `kubectl port-forward`, where no name of the cluster resolves."""
     script = ["unshare", "--mount", "sh", "-ec", f"umount /etc/hosts; quorate {command}"]
     environment = os.environ | credentials("operator-ann")
-    del environment["QUORATE_URL"]
+    environment.pop("QUORATE_URL", None)
     return subprocess.run([*pods.pods[0].enter_network, *script], env=environment).returncode == 0
 
 

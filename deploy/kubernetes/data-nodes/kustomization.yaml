@@ -3,7 +3,12 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
 resources:
+  - service-account.yaml
   - statefulset.yaml
+
+configMapGenerator:
+  - name: quorate-pre-stop
+    files: [pre_stop.py]
 
 replacements:
   - source: {kind: StatefulSet, name: quorate, fieldPath: spec.template.spec}
@@ -37,3 +42,25 @@ transformers:
           - {name: objects, containerPort: 8000}
           - {name: peer, containerPort: 3181}
           - {name: admin, containerPort: 4181}
+      - op: replace
+        path: /spec/template/spec/containers/0/lifecycle/preStop
+        value: {exec: {command: [python3, /etc/quorate/drain/pre_stop.py]}}
+      # The grace period limits the drain. A node that hangs is still killed after 30 seconds.
+      - {op: replace, path: /spec/template/spec/terminationGracePeriodSeconds, value: 3600}
+      - {op: add, path: /spec/template/spec/containers/0/startupProbe/terminationGracePeriodSeconds, value: 30}
+      - {op: add, path: /spec/template/spec/containers/0/livenessProbe/terminationGracePeriodSeconds, value: 30}
+      - {op: add, path: /spec/template/spec/serviceAccountName, value: quorate-data}
+      - op: add
+        path: /spec/template/spec/containers/0/volumeMounts/-
+        value: {name: drain, mountPath: /etc/quorate/drain, readOnly: true}
+      - op: add
+        path: /spec/template/spec/volumes/-
+        value:
+          name: drain
+          projected:
+            defaultMode: 288
+            sources:
+              - configMap: {name: quorate-pre-stop}
+              - configMap: {name: kube-root-ca.crt}
+              - serviceAccountToken: {path: token}
+              - secret: {name: quorate-drain}

@@ -4,7 +4,7 @@ kind: StatefulSet
 metadata:
   name: quorate-data
 spec:
-  # New pods join by themselves. Before lowering this number, run `quorate member remove` for the highest IDs.
+  # New pods join by themselves. If you lower this number, the pods drain their nodes before they stop.
   replicas: 3
   # A pod's ordinal is its node ID, so it must differ from those of the core nodes.
   ordinals: {start: 100}

@@ -40,7 +40,7 @@ def run_isolated(scenario: Callable[[Path], None], directory: Path) -> None:
     if os.geteuid() != 0 or subprocess.run(probe, capture_output=True).returncode:
         pytest.skip("needs root and namespaces")
     program = f"import pathlib, {scenario.__module__} as m; m.{scenario.__name__}(pathlib.Path.cwd())"
-    environment = {"PATH": PATH, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
+    environment = {"PATH": PATH, "PYTHONPATH": f"{ROOT}:{ROOT}/src", "PYTHONUNBUFFERED": "1"}
     command = ["setpriv", "--pdeathsig=KILL", *NEW_NAMESPACES, sys.executable, "-c", program]
     result = subprocess.run(command, cwd=directory, env=environment)
     for log in sorted(directory.glob("*.log")):
@@ -70,6 +70,7 @@ class Network:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.etc = directory / "etc"
+        self._records: dict[str, Sequence[tuple[str, str]]] = {}
         self._numbers = itertools.count(2)
         self.etc.mkdir()
         (self.etc / "host.conf").write_text("multi on\n")
@@ -82,8 +83,10 @@ class Network:
             ip address add 10.244.0.1/24 dev bridge0; ip link set bridge0 up"""
         )
 
-    def publish(self, records: Sequence[tuple[str, str]]) -> None:
-        """Replace all `(address, name)` records. The file is padded, so that no reader sees it truncated."""
+    def publish(self, records: Sequence[tuple[str, str]], owner: str = "") -> None:
+        """Replace an owner's `(address, name)` records. The file is padded, so that no reader sees it truncated."""
+        self._records[owner] = records
+        records = [*itertools.chain(*self._records.values())]
         with (self.etc / "hosts").open("r+") as file:
             file.write("".join(f"{address} {name}\n" for address, name in records).ljust(2000, "\n"))
 
@@ -122,7 +125,8 @@ class Container:
             if path.startswith("/etc/"):
                 (self._network.etc / path.removeprefix("/etc/")).mkdir(parents=True, exist_ok=True)
         user = [f"--reuid={spec.user}", f"--regid={spec.groups[0]}", f"--groups={','.join(map(str, spec.groups))}"]
-        variables = [f"{name}={value}" for name, value in {"PATH": PATH, **spec.variables}.items()]
+        environment = {"PATH": PATH, "PYTHONPATH": f"{ROOT}/src", **spec.variables}
+        variables = [f"{name}={value}" for name, value in environment.items()]
         start = ["chroot", str(root), "setpriv", *user, "--no-new-privs", "env", "-i", *variables, *command]
         script.append(f"exec {shlex.join(start)}")
         return [*self.enter_network, "unshare", "--mount", "sh", "-ec", "\n".join(script)]

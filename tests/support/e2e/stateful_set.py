@@ -26,10 +26,15 @@ def render(directory: Path) -> list[Any]:
     return list(yaml.safe_load_all(subprocess.check_output([require_program("kubectl"), "kustomize", directory])))
 
 
-class StatefulSet:
-    """The pods of the StatefulSet in a kustomization. Each Secret is a directory of files in `secrets`."""
+def expand(text: str, variables: dict[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
 
-    def __init__(self, network: Network, manifests: Path, secrets: dict[str, Path]) -> None:
+
+class StatefulSet:
+    """The pods of a StatefulSet in a kustomization. Each Secret is a directory of files in `secrets`."""
+
+    def __init__(self, network: Network, manifests: Path, secrets: dict[str, Path], name: str = "quorate") -> None:
+        self._name = name
         self.pods: dict[int, Container] = {}
         self._ready: set[int] = set()
         self.network = network
@@ -40,8 +45,8 @@ class StatefulSet:
     def load(self) -> None:
         """Render the manifests again. Pods that start from now on use the result."""
         self._objects = render(self._manifests)
-        [stateful_set] = self._of_kind("StatefulSet")
-        self._name, self._namespace = stateful_set["metadata"]["name"], stateful_set["metadata"]["namespace"]
+        [stateful_set] = [each for each in self._of_kind("StatefulSet") if each["metadata"]["name"] == self._name]
+        self._namespace = stateful_set["metadata"]["namespace"]
         self.spec = stateful_set["spec"]
         self._pod = self.spec["template"]["spec"]
         [self._container] = self._pod["containers"]
@@ -53,10 +58,11 @@ class StatefulSet:
     def start(self, index: int) -> None:
         """Start a pod. Its name is published only once it is live, as if DNS were slow."""
         security, container = self._pod["securityContext"], self._container
+        variables = self._variables(index)
         spec = ContainerSpec(
             f"{self._name}-{index}",
-            [*container.get("command", ENTRYPOINT), *container["args"]],
-            self._variables(index),
+            [*container.get("command", ENTRYPOINT), *(expand(each, variables) for each in container["args"])],
+            variables,
             {mount["mountPath"]: self.volume(mount["name"], index) for mount in container["volumeMounts"]},
             security["runAsUser"],
             (security["runAsGroup"], security["fsGroup"]),
@@ -96,6 +102,9 @@ class StatefulSet:
         self.pods.pop(index).stop(self._pod["terminationGracePeriodSeconds"] - sleep_s)
         self._publish()
 
+    def run_pre_stop_hook(self, index: int) -> bool:
+        return self.pods[index].execute(self._container["lifecycle"]["preStop"]["exec"]["command"])
+
     def _variables(self, index: int) -> dict[str, str]:
         fields = {
             "metadata.name": f"{self._name}-{index}",
@@ -113,7 +122,7 @@ class StatefulSet:
             elif "valueFrom" in entry:
                 variables[entry["name"]] = fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
             else:
-                variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], entry["value"])
+                variables[entry["name"]] = expand(entry["value"], variables)
         return variables
 
     def volume(self, name: str, index: int) -> Path:
@@ -130,7 +139,21 @@ class StatefulSet:
         [volume] = [each for each in self._pod["volumes"] if each["name"] == name]
         if "secret" in volume:
             write_secret(directory, volume["secret"], self._secrets)
+        for source in volume.get("projected", {}).get("sources", ()):
+            for file, text in self._projected_files(source).items():
+                (directory / file).write_text(text)
+                (directory / file).chmod(volume["projected"]["defaultMode"])
         return directory
+
+    def _projected_files(self, source: Any) -> dict[str, str]:
+        """Return the files of one source. A ConfigMap that Kubernetes itself provides is looked up like a Secret."""
+        [(kind, reference)] = source.items()
+        if kind == "serviceAccountToken":
+            return {reference["path"]: self._pod["serviceAccountName"]}
+        for each in self._of_kind("ConfigMap"):
+            if each["metadata"]["name"] == reference["name"]:
+                return dict(each["data"])
+        return {file.name: file.read_text() for file in self._secrets[reference["name"]].iterdir()}
 
     def update_secrets(self) -> None:
         for volume in self._pod["volumes"]:
@@ -143,12 +166,14 @@ class StatefulSet:
         for service in self._of_kind("Service"):
             spec, name = service["spec"], service["metadata"]["name"]
             assert spec["selector"].items() <= self.spec["template"]["metadata"]["labels"].items()
+            if not any(port["targetPort"] in self._ports for port in spec["ports"]):
+                continue
             assert all(port["port"] == self._ports[port["targetPort"]] for port in spec["ports"])
             for index, pod in self.pods.items():
                 if index in self._ready or spec.get("publishNotReadyAddresses"):
                     prefix = f"{pod.spec.name}." if name == self.spec["serviceName"] else ""
                     records.append((pod.address, f"{prefix}{name}.{self._namespace}.svc"))
-        self.network.publish(records)
+        self.network.publish(records, self._name)
 
     def probe(self, pod: Container, kind: str) -> bool:
         return send_probe(pod, self._container, kind)
