@@ -588,7 +588,7 @@ class HttpConnection(asyncio.Protocol):
             if self._transport is None:
                 return
             self._record(HTTPStatus.OK)
-            headers, self._response_headers = tuple(dict.fromkeys((*stream.headers, *self._response_headers))), ()
+            headers, self._response_headers = (*stream.headers, *self._response_headers), ()
             subscription, timeout_s = stream.subscription, self._options.drain_timeout_s
             if subscription is not None:
                 self._is_subscribed = True

@@ -434,8 +434,6 @@ class _Read:
             self.response.resolve(Response(encoded.status, encoded.content_type, encoded.body, headers))
         else:
             request.require_while_open()
-            # The server adds these only to responses that are not streamed.
-            headers += request.backend.component(TokenResolver).response_headers(request.http)
             self.response.resolve(StreamingResponse(JSON, encoded.stream(request.http.set_held_bytes), headers))
 
     def fail(self, error: Exception) -> None:
