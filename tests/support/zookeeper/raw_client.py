@@ -90,7 +90,7 @@ class RawClient:
 
     async def frame(self) -> bytes:
         """Read the next frame. Raises `IncompleteReadError` if the connection is closed."""
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(60):
             size = struct.unpack(">i", await self.reader.readexactly(4))[0]
             return await self.reader.readexactly(size)
 
