@@ -19,8 +19,10 @@ fits therefore never leads into a dead end, and no search is needed.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import filterfalse
 from typing import NamedTuple, TypeAlias
 
 import msgspec
@@ -80,6 +82,9 @@ class Layout:
         zones = {hosts[node]: f"zone {labels[node].zone}" for node in self.nodes if labels[node].zone}
         self._locations = {node: _Location(host, zones.get(host, host)) for node, host in hosts.items()}
         self._hosts_per_zone = Counter(location.zone for location in set(self._locations.values()))
+        self._nodes_by_zone: dict[str, set[int]] = {}
+        for node, location in self._locations.items():
+            self._nodes_by_zone.setdefault(location.zone, set()).add(node)
         self.in_leader_zone = {node for node in self.nodes if self._locations[node].zone == f"zone {leader_zone}"}
         self.core = {*self.nodes} - {*data_nodes} if data_nodes else set()
 
@@ -106,6 +111,11 @@ class Layout:
             return f"replicas must be spread over the zones, and {zone} already has its limit of {zone_limit}"
         return None
 
+    def excluded_nodes(self, nodes: Iterable[int], zone_limit: int) -> frozenset[int]:
+        """Return the nodes whose zone has no room for another replica of the shard on `nodes`."""
+        zones = [self._locations[node].zone for node in nodes if node in self._locations]
+        return frozenset[int]().union(*[self._nodes_by_zone[zone] for zone in zones if zones.count(zone) >= zone_limit])
+
     def move_conflict(self, nodes: Collection[int], source: int, target: int, zone_limit: int) -> str | None:
         """Return why the shard on `nodes` cannot move a replica from `source` to `target`, or None."""
         if self.in_leader_zone.intersection([*nodes, target]) == {source}:
@@ -116,9 +126,18 @@ class Layout:
         """Return `nodes` extended by the first candidates that fit, up to a total of `count`."""
         chosen = [*nodes]
         for node in candidates:
-            if len(chosen) < count and self.conflict(chosen, node, zone_limit) is None:
+            if len(chosen) >= count:
+                break
+            if self.conflict(chosen, node, zone_limit) is None:
                 chosen.append(node)
         return chosen
+
+    def is_valid(self, nodes: Sequence[int], count: int, zone_limit: int) -> bool:
+        """Return whether the shard on `nodes` has `count` replicas, which may all stay and follow rules 1 to 3."""
+        if self.in_leader_zone and self.in_leader_zone.isdisjoint(nodes):
+            return False
+        kept = self.fill([], [node for node in nodes if node in self._locations], count, zone_limit)
+        return len(kept) == len(nodes) == count
 
     def check(self, replica_count: int) -> None:
         """Raise `PlacementError` unless a shard with this many replicas can follow rules 1 and 2."""
@@ -146,14 +165,17 @@ def place_new_shards(layout: Layout, placement: Placement, shards: Iterable[Shar
     """Return the nodes for the `count` replicas of each new shard. Raises `PlacementError`."""
     layout.check(count)
     loads, zone_limit = _count_replicas(placement), layout.zone_limit(count)
-    shared: Counter[tuple[int, int]] = Counter()
+    loads.update(dict.fromkeys(layout.available, 0))
+    partners: dict[int, list[int]] = {node: [] for node in layout.available}
     placed: dict[ShardId, Sequence[int]] = {}
     for shard in shards:
         nodes: list[int] = []
         for size in range(1, count + 1):
             # Vary the combinations, so that many nodes share the work of a node that fails.
-            ranks = sorted((loads[n], sum(shared[n, other] for other in nodes), n) for n in layout.available)
-            candidates = sorted((node for *_, node in ranks), key=layout.avoided_nodes(nodes, count).__contains__)
+            shared = dict.fromkeys(layout.available, 0) | Counter(each for node in nodes for each in partners[node])
+            candidates = sorted(layout.available, key=shared.__getitem__)
+            candidates.sort(key=loads.__getitem__)
+            candidates.sort(key=layout.avoided_nodes(nodes, count).__contains__)
             if not nodes:
                 candidates.sort(key=lambda node: node not in layout.in_leader_zone)
             nodes = layout.fill(nodes, candidates, size, zone_limit)
@@ -164,7 +186,8 @@ def place_new_shards(layout: Layout, placement: Placement, shards: Iterable[Shar
                 "are down, full or still joining: try again when they are available"
             )
         loads.update(nodes)
-        shared.update((node, other) for node in nodes for other in nodes)
+        for node in nodes:
+            partners[node] += nodes
         placed[shard] = tuple(sorted(nodes))
     for move in _balance(layout, {**placed}, loads, zone_limit, layout.available):
         placed[move.shard] = move.applied_to(placed[move.shard])
@@ -198,12 +221,15 @@ def _repair(
     layout: Layout, shard: ShardId, nodes: Sequence[int], loads: Counter[int], count: int, zone_limit: int
 ) -> list[ReplicaMove]:
     """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
-    by_preference = sorted(layout.nodes, key=lambda node: (node not in layout.available, loads[node], node))
+    if layout.is_valid(nodes, count, zone_limit):
+        return []
+    available = {*layout.available}
+    by_preference = sorted(layout.nodes, key=lambda node: (node not in available, loads[node], node))
     candidates = [node for node in by_preference if node in nodes]
     by_preference.sort(key=layout.avoided_nodes(nodes, count).__contains__)
-    candidates += [node for node in by_preference if node in layout.available and node not in nodes]
+    candidates += [node for node in by_preference if node in available and node not in nodes]
     chosen = layout.fill([], candidates, count, zone_limit)
-    leaders = [node for node in candidates if node in layout.in_leader_zone and node in layout.available]
+    leaders = [node for node in candidates if node in layout.in_leader_zone and node in available]
     if leaders and layout.in_leader_zone.isdisjoint(chosen):
         chosen = [*chosen[: count - 1], leaders[0]]
     targets = [node for node in chosen if node not in nodes]
@@ -222,10 +248,28 @@ def _balance(
 ) -> Iterator[ReplicaMove]:
     """Yield moves from fuller to emptier nodes. Each lowers the sum of the squared loads, so they come to an end."""
     fits: dict[tuple[Sequence[int], int, int], bool] = {}  # Many shards have the same nodes.
+    order = {shard: position for position, shard in enumerate(movable)}
+    held: defaultdict[int | None, set[ShardId]] = defaultdict(set)
+    for shard, nodes in movable.items():
+        for node in nodes:
+            held[node].add(shard)
+
+    excluded_by_source: dict[int | None, frozenset[int]] = {}
+
+    @cache
+    def excluded_by(source: int, *nodes: int) -> frozenset[int]:
+        return layout.excluded_nodes({*nodes} - {source}, zone_limit)
+
+    def excluded_targets(source: int) -> frozenset[int]:
+        """Return the nodes whose zone can take none of the source's replicas."""
+        if source not in excluded_by_source:
+            distinct = {excluded_by(source, *movable[shard]) for shard in held[source]}
+            excluded_by_source[source] = frozenset(targets).intersection(*distinct)
+        return excluded_by_source[source]
 
     def find_move() -> ReplicaMove | None:
-        for source, target in _uneven_pairs(layout.nodes, targets, loads):
-            shards = [shard for shard, nodes in movable.items() if source in nodes and target not in nodes]
+        for source, target in _uneven_pairs(layout.nodes, targets, loads, excluded_targets):
+            shards = sorted(held[source] - held[target], key=order.__getitem__)
             if core_gain := (target in layout.core) - (source in layout.core):
                 shards.sort(key=lambda shard: core_gain * len(layout.core.intersection(movable[shard])))
             for shard in shards:
@@ -238,13 +282,20 @@ def _balance(
 
     while (move := find_move()) is not None:
         movable[move.shard] = _record(move, movable[move.shard], loads)
+        for changed in (move.source, *movable[move.shard]):
+            excluded_by_source.pop(changed, None)
+        held[move.source].remove(move.shard)
+        held[move.target].add(move.shard)
         yield move
 
 
-def _uneven_pairs(sources: Sequence[int], targets: Sequence[int], loads: Counter[int]) -> Iterator[tuple[int, int]]:
+def _uneven_pairs(
+    sources: Sequence[int], targets: Sequence[int], loads: Counter[int], excluded: Callable[[int], frozenset[int]]
+) -> Iterator[tuple[int, int]]:
     """Yield each source with each target that has at least two replicas fewer, the largest difference first.
 
-    The first pair usually fits. Sorting all pairs for every move would block a cluster of 100 nodes for seconds.
+    Without the targets in `excluded(source)`, the first pair usually fits.
+    Trying all pairs for every move would block a cluster of 100 nodes for seconds.
     """
     targets_by_load: dict[int, list[int]] = {}
     for target in targets:
@@ -254,8 +305,9 @@ def _uneven_pairs(sources: Sequence[int], targets: Sequence[int], loads: Counter
     }
     for difference in sorted(differences, reverse=True):
         for source in sources:
-            for target in targets_by_load.get(loads[source] - difference, ()):
-                yield source, target
+            if candidates := targets_by_load.get(loads[source] - difference):
+                for target in filterfalse(excluded(source).__contains__, candidates):
+                    yield source, target
 
 
 def _record(move: ReplicaMove, nodes: Sequence[int], loads: Counter[int]) -> tuple[int, ...]:
