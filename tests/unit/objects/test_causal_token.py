@@ -120,6 +120,14 @@ def test_token_of_all_shards_fits_in_a_header(node_count: int, write_count: int,
     assert parse_client_token(str(token)) == token
 
 
+def test_token_of_an_old_cluster_fits_in_a_header() -> None:
+    token = token_of_all_shards(100, 10**6)
+    for part in token.contexts:
+        part.context.bounds.update({f"former{number:04}": (0, SEALED) for number in range(50)})
+    assert len(str(token)) < 8000
+    assert parse_client_token(str(token)) == token
+
+
 def test_largest_indexes_of_all_shards_fit_in_three_kibibytes() -> None:
     token = SessionToken(10**17, tuple((shard, Random(shard).randrange(10**18)) for shard in range(MAX_SHARDS)))
     assert len(str(token)) < 3072

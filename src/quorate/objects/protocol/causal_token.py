@@ -31,8 +31,11 @@ MAX_CONTEXTS_CHARS: Final = 12_000
 """The longest eventual part that a node accepts. It must fit in a request's head."""
 MAX_PLAIN_RANGES: Final = 16
 """A token with more ranges of slots is compressed."""
-MAX_COLUMN_NUMBERS: Final = 4_096
-"""Limits the work of parsing a compressed token to about that of the longest plain one."""
+MAX_PACKED_RANGES: Final = 2_048
+MAX_COLUMN_NUMBERS: Final = 16_384
+"""Limits the work of parsing a compressed token. A context keeps the IDs of its former replicas forever, and this
+allows 64 IDs in each of 256 shards.
+"""
 MAX_INTERVALS: Final = 16
 """The number of intervals per replica ID that a response adds to a token."""
 
@@ -86,7 +89,7 @@ def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
     replicas = sorted({replica for part in contexts for replica in part.context.bounds})
     positions = {replica: position for position, replica in enumerate(replicas)}
     pieces = ["~", ".".join(replicas)]
-    if len(contexts) > MAX_PLAIN_RANGES and (packed := _pack_ranges(contexts, replicas)):
+    if MAX_PLAIN_RANGES < len(contexts) <= MAX_PACKED_RANGES and (packed := _pack_ranges(contexts, replicas)):
         return "".join([*pieces, "~_", packed])
     for part in contexts:
         pieces.append(f"~{part.start}-{part.end}")
@@ -170,6 +173,8 @@ def _pack_ranges(contexts: tuple[SlotContext, ...], names: list[str]) -> str:
 def _unpack_ranges(text: str, names: list[str]) -> tuple[SlotContext, ...]:
     """Reverse `_pack_ranges`. For malformed text, return no contexts or raise `ValueError`."""
     distances, sizes, gaps, shapes, numbers = [unpack_numbers(each, MAX_COLUMN_NUMBERS) for each in text.split(".", 4)]
+    if len(distances) > 2 * MAX_PACKED_RANGES:
+        return ()
     edges = [*accumulate(distances)]
     parts = [SlotContext(start, end, CausalContext({})) for start, end in zip(edges[::2], edges[1::2], strict=True)]
     if not sum(sizes) == len(gaps) == len(shapes) or sum([shape // 4 for shape in shapes]) > len(numbers):
