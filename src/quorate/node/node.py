@@ -56,6 +56,7 @@ from quorate.node.data_dir import DataDirectory, FormatRecorder, open_data_dir, 
 from quorate.node.dispatcher import MessageDispatcher
 from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
 from quorate.node.host.environment import NodeEnvironment
+from quorate.node.host.fd_limit import extra_peer_fds
 from quorate.node.host.memory_limit import client_memory_bytes
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
@@ -200,6 +201,8 @@ class Node:
         event_log = self.event_log = self._monitor.event_log
         self.peer_status: PeerTracker = self._build_peer_tracker()
         reporter = self._reporter = self._build_status_reporter()
+        if environment.connections is not None:
+            environment.connections.reserved = lambda: extra_peer_fds(len(self._links.links) + 1)
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self._placement = self._build_placement_controller()

@@ -44,6 +44,8 @@ class ConnectionBudget:
         """`capacity` returns the total number of connections, given the names of the running listeners."""
         self._capacity = capacity
         self._total = 0
+        self.reserved: Callable[[], int] = lambda: 0
+        """Returns how much of the capacity the process needs for other connections at the moment."""
         self._shares: dict[str, ConnectionShare] = {}
 
     def add(self, name: str) -> ConnectionShare:
@@ -60,7 +62,8 @@ class ConnectionBudget:
     def limit_of(self, share: ConnectionShare) -> int:
         """Return how many connections the share's listener may have now. It is at least one."""
         others = [other.count() for other in self._shares.values() if other is not share]
-        return max(1, min(self._total // (len(others) + 1), self._total - sum(others)))
+        total = self._total - self.reserved()
+        return max(1, min(total // (len(others) + 1), total - sum(others)))
 
 
 class ConnectionShare:

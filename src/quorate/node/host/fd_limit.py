@@ -12,7 +12,7 @@ import resource
 from collections.abc import Collection
 
 from quorate.net.tls.server import MAX_PENDING_HANDSHAKES
-from quorate.node.config.config import NodeConfig
+from quorate.node.config.config import MAX_CORE_NODES, NodeConfig
 from quorate.services.registry import SERVICES
 
 _log = logging.getLogger(__name__)
@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 RESERVED_FDS = 384
 """File descriptors reserved for everything but clients: WAL and snapshot files, peers, unauthenticated peer
 connections, admin requests, and connections that are about to be rejected. Each TLS listener reserves another
-`MAX_PENDING_HANDSHAKES`.
+`MAX_PENDING_HANDSHAKES`, and a large cluster `extra_peer_fds`.
 """
 PREFERRED_FD_LIMIT = 65_536
 """The limit is raised to this value even if less is needed, to leave headroom for connection bursts on other
@@ -63,6 +63,11 @@ class FdLimit:
     def _reserved_fds(self, services: Collection[str]) -> int:
         tls_count = sum(self._config.tls_for(listener) is not None for listener in ("peer", "admin", *services))
         return RESERVED_FDS + tls_count * MAX_PENDING_HANDSHAKES
+
+
+def extra_peer_fds(member_count: int) -> int:
+    """Return the file descriptors that the peers need beyond `RESERVED_FDS`. Each peer has two connections."""
+    return 2 * max(0, member_count - MAX_CORE_NODES)
 
 
 def max_connections_for(limit: int, reserved: int = RESERVED_FDS) -> int:

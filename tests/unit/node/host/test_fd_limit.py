@@ -16,7 +16,7 @@ from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig
 from quorate.node.config.security import TlsConfig
-from quorate.node.host.fd_limit import FdLimit, max_connections_for
+from quorate.node.host.fd_limit import FdLimit, extra_peer_fds, max_connections_for
 from quorate.services.registry import SERVICES
 from tests.support.net.fake_connection import FakeConnection
 
@@ -130,6 +130,15 @@ def test_current_limit_is_used_if_it_cannot_be_raised(limits: list[int], monkeyp
 
 def test_clients_get_half_of_a_very_low_limit() -> None:
     assert [max_connections_for(limit) for limit in (2, 64, 256, 1024)] == [1, 32, 128, 640]
+
+
+def test_clients_leave_room_for_the_peers_of_a_large_cluster() -> None:
+    budget = ConnectionBudget(lambda _: 640)
+    share = budget.add("objects")
+    budget.reserved = lambda: extra_peer_fds(9)
+    assert share.limit(1_000) == 640
+    budget.reserved = lambda: extra_peer_fds(100)
+    assert share.limit(1_000) == 458
 
 
 def test_unreported_system_limit_is_found_by_probing(limits: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
