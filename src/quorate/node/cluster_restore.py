@@ -40,7 +40,7 @@ from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 def plan_cluster(
     path: Path, source: RecoverySource, cluster_id: str, members: Sequence[Member], labels: Mapping[NodeId, NodeLabels]
 ) -> tuple[ClusterStore, dict[NodeId, int]]:
-    """Return the new cluster group's state, and the bytes of quota that each node needs. Raises `RecoveryError`."""
+    """Return the new cluster group's state, and the bytes of objects that each node gets. Raises `RecoveryError`."""
     core, shards = [member for member in members if not member.is_data_node], shards_of(source.members)
     if not shards or source.groups.keys() - {CLUSTER_GROUP, *source.stores}:
         raise RecoveryError("only a backup of a sharded cluster with built-in services can be divided among nodes")

@@ -549,7 +549,7 @@ def _restore_members(
     return f"""\
 restored cluster {name} to {directory}, with the new id {plan.cluster_id}
 
-{render_table(["node", "role", "peer", "quota needed"], rows)}
+{render_table(["node", "role", "peer", "objects quota needed"], rows)}
 
 {describe_bump(source.services(), revision_bump)}\
 Move each directory node-ID and its node-ID.toml to that node's machine, and keep no copy of the directory.
