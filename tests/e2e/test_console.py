@@ -18,9 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+import msgspec
 import pytest
 
 import quorate
+from quorate.net.wire.admin import ShardNodeStatus
 from quorate.node.config.config import render_config
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
@@ -136,7 +138,8 @@ def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     first = real["reports"][str(real["hello"]["node"])]
     members = [first["members"][0] | {"node": node, "voter": node < 3, "data_node": node >= 3} for node in range(100)]
     reports = {str(node): first | {"groups": [], "disk_full": node == 42} for node in range(3, 98)}
-    reports |= {node: report | {"members": members} for node, report in real["reports"].items()}
+    routers = [{"service": "objects", "map_version": 1, "frontend": {}, "shards": dict.fromkeys(range(256), 0)}]
+    reports |= {node: report | {"members": members, "routers": routers} for node, report in real["reports"].items()}
     page, errors = operator.context.new_page(), list[object]()
     page.on("pageerror", lambda error: errors.append(error))
     page.add_init_script("localStorage.setItem('quorate-language', 'en')")
@@ -146,6 +149,19 @@ def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     page.goto(operator.url.partition("#")[0])
     page.get_by_role("heading", name="Healthy data nodes: 94 of 97").wait_for()
     playwright.expect(page.locator(".machine h2")).to_have_text([f"Node {node}" for node in (0, 1, 2, 42, 98, 99)])
+    nodes = [ShardNodeStatus(node, "", "abc"[node % 3], 6, False, True, node < 98) for node in range(100)]
+    common = {"adding": [], "removing": [], "stats": {}, "slot_count": 64}
+    shards = [
+        common
+        | {"shard": n, "slots": [[64 * n, 64 * n + 63]], "leader": n % 98, "replicas": [n % 98 + i for i in range(3)]}
+        for n in range(256)
+    ]
+    listing = {"map_version": 1, "shards": shards, "nodes": msgspec.to_builtins(nodes), "replica_count": 3}
+    page.route("**/shards", lambda route: route.fulfill(json=listing))
+    page.get_by_role("link", name="Shards").click()
+    playwright.expect(page.locator("td.holders")).to_have_count(256, timeout=60_000)
+    page.get_by_role("link", name="Cluster").click()
+    page.get_by_role("heading", name="Healthy data nodes").wait_for()
     page.get_by_role("button", name="Show all nodes").dispatch_event("click")
     playwright.expect(page.locator(".machine")).to_have_count(100, timeout=60_000)
     page.close()
