@@ -186,7 +186,9 @@ class PlacementController:
 
     def _move_replicas(self, frontend: ClusterFrontend) -> None:
         store, health = self._store, self.health()
-        inputs = store.version, store.directory.version, store.sharding.version, store.pending_groups(), health
+        versions = store.version, store.directory.version, store.sharding.version
+        # A new data node becomes available by publishing its name, which changes no version.
+        inputs = versions, [member.name for member in store.members.values()], store.pending_groups(), health
         if inputs == self._idle_inputs or (self._submission is not None and not self._submission.done()):
             return
         command = next_automatic_command(store, health)
