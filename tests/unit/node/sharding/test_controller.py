@@ -14,6 +14,7 @@ from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.config.config import LimitsConfig, NodeConfig, PlacementConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
+from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
 from quorate.services.api import ClusterChangeError
@@ -236,3 +237,15 @@ def test_learner_without_a_replica_is_not_promoted_automatically() -> None:
     members = cluster.nodes[0].members
     assert members.members[3].incarnation and members.voters == [0, 1, 2] and not members.pending_groups()
     cluster.execute(Remove(0, 3))
+
+
+def test_data_node_gets_its_share_if_it_publishes_its_name_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = PlacedCluster(3, 4, spares=1)
+    config = dataclasses.replace(cluster.config(3), role="data")
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster, "config", lambda _: config)
+        patch.setattr(MembershipReconciler, "_publish_own_record", lambda *_: None)
+        cluster.start(3)
+        cluster.wait_for(lambda: cluster.store.member(3))
+        cluster.pass_time(3)
+    cluster.wait_for(lambda: len(cluster.store.shards_to_drain(3)) == 3 or None)
