@@ -48,7 +48,7 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     if name is None:
         if broken or svg is not None:
             raise click.UsageError("--broken and --svg need the NAME of a demo. Run 'quorate demo' to list the demos.")
-        click.echo(render_table(("demo", "description"), [(name, load_demo(name).summary) for name in DEMO_NAMES]))
+        click.echo(render_table(("demo", "description"), [(name, str(load_demo(name).summary)) for name in DEMO_NAMES]))
         return
     if name not in DEMO_NAMES:
         raise click.UsageError(f"No such demo '{name}'. {_suggest(name)}")
@@ -57,7 +57,7 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     ascii_only = not supports_unicode(sys.stdout)
     click.echo(render_demo_text(outcome.events, width, show_clocks=outcome.show_clocks, ascii_only=ascii_only))
     click.echo()
-    for line in outcome.conclusion.splitlines():
+    for line in str(outcome.conclusion).splitlines():
         click.echo(textwrap.fill(line, min(width, MAX_PROSE_WIDTH), break_on_hyphens=False))
     if svg is not None:
         svg.write_text(outcome.svg(), encoding="utf-8")

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from quorate.lab.interactive.link import Link
+from quorate.lab.player.frames import Frame
+from quorate.lab.player.text import Text
 from quorate.lab.simulation.tracing.diagram_svg import render_svg
 from quorate.lab.simulation.tracing.trace import TraceEvent
 
@@ -39,12 +42,19 @@ class Outcome:
 
     events: Sequence[TraceEvent]
     """The events that the diagram shows, usually 15 to 40. A send without its receive is drawn as a lost message."""
-    conclusion: str
+    conclusion: Text
     """A few sentences that explain the run, built from the values that it produced."""
     anomaly: bool
     """Whether a checker or a comparison found that the run violated the guarantee."""
     show_clocks: bool = False
     """Whether the diagram shows the Lamport and vector clocks of each event."""
+    frames: Sequence[Frame] = ()
+    """The steps that the player shows."""
+    link: Link | None = None
+    """The run in the laboratory, at the first of `frames`. None if a reader can only watch it."""
+
+    def link_at(self, frame_index: int) -> Link | None:
+        return None if self.link is None else replace(self.link, at=self.link.at + frame_index)
 
     def svg(self) -> str:
         """Return the diagram as a standalone SVG image."""
@@ -55,7 +65,7 @@ class Outcome:
 class Demo:
     """A scenario that `quorate demo` can run."""
 
-    summary: str
+    summary: Text
     """The first line of the module's docstring."""
     run: Callable[[bool], Outcome]
     """Runs the scenario. The argument is `broken`."""
@@ -64,4 +74,4 @@ class Demo:
 def load_demo(name: str) -> Demo:
     """Import the demo called `name`, which must be in `DEMO_NAMES`."""
     module = importlib.import_module(f"quorate.lab.demos.{name.replace('-', '_')}")
-    return Demo((module.__doc__ or "").partition("\n")[0], module.run)
+    return Demo(Text((module.__doc__ or "").partition("\n")[0]), module.run)

@@ -165,6 +165,10 @@ class Trace:
         """A new list of the retained events, in recording order."""
         return list(self._events)
 
+    def lamport_time(self, place: str) -> int:
+        """Return the Lamport timestamp of a place's latest event, or 0 if it has none."""
+        return self._clocks[place].lamport.time if place in self._clocks else 0
+
     def event(self, number: int) -> TraceEvent:
         """Return the event with this number. Raises `KeyError` if it does not exist or is no longer retained."""
         first = self._last_number - len(self._events) + 1

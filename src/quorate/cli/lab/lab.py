@@ -1,0 +1,97 @@
+"""`quorate lab`: serves the laboratory to the browser, or replays one of its runs in the terminal."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import sys
+import threading
+import webbrowser
+from urllib.parse import urlencode
+
+import click
+
+from quorate.lab.interactive.actions import InvalidLink
+from quorate.lab.interactive.link import split_fields
+from quorate.lab.server import Laboratory, LabServer
+
+DEFAULT_PORT = 7420
+
+EPILOG = """\b
+Examples:
+  quorate lab                            open the laboratory
+  quorate lab figure-8                   open a scenario; `quorate demo` lists them
+  quorate lab 'protocol=zab&nodes=3'     open a link, or a URL that was shared with you
+  quorate lab --replay 'seed=7&actions=step:60,write,crash:1,step:40'
+"""
+
+
+@click.command(epilog=EPILOG)
+@click.argument("link", default="")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=DEFAULT_PORT, show_default=True, help="0 picks a free port."
+)
+@click.option("--no-browser", is_flag=True, help="Only print the URL.")
+@click.option("--replay", is_flag=True, help="Print the steps and the digest of LINK instead of serving the page.")
+def lab(link: str, port: int, no_browser: bool, replay: bool) -> None:
+    """Watch and break Paxos, Raft, ZAB and more in the browser.
+
+    The laboratory runs the real protocol code one step at a time, and needs no cluster. It listens only on loopback.
+    LINK is the name of a scenario, or a URL from the laboratory's address bar.
+
+    With --replay, the exit code is 1 if the run ends in a violation.
+    """
+    if replay and not link:
+        raise click.UsageError("--replay needs a LINK. Copy it from the laboratory's address bar.")
+    link = link.partition("#")[2] if "#" in link or "://" in link else link
+    if link and "=" not in link:
+        link = f"scenario={link}"
+    try:
+        if replay:
+            sys.exit(_replay(link))
+        Laboratory().view(link)
+    except InvalidLink as error:
+        raise click.UsageError(str(error)) from error
+    with contextlib.suppress(KeyboardInterrupt):
+        asyncio.run(_serve(port, link, not no_browser and _has_display()))
+
+
+def _replay(link: str) -> int:
+    """Print each step up to the link's position, or to the end if it has none. Return the exit code."""
+    laboratory, fields = Laboratory(), split_fields(link)
+    target = laboratory.view(link)
+    view = laboratory.view(urlencode({**fields, "at": 0}, safe=":,"))
+    while view.at < (target.at if "at" in fields else target.length):
+        previous, view = view, laboratory.view(view.link, "step")
+        for index, frame in enumerate(view.frames):
+            if frame.sentence is not previous.frames[index].sentence or len(view.frames) == 1:
+                name = f"{view.settings.protocols[index]}: " if view.settings and view.settings.compare else ""
+                click.echo(f"{view.at:4} {frame.time_ms:6.0f} ms  {name}{frame.sentence}")
+    violations = [frame.violation for frame in view.frames if frame.violation is not None]
+    for violation in violations:
+        click.echo(f"Violation: {violation.explanation}\n{violation.report}".strip())
+    click.echo(f"Digest: {view.digest}")
+    return 1 if violations else 0
+
+
+def _has_display() -> bool:
+    """Return whether a browser would get its own window. A text browser would take over the terminal."""
+    return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
+
+
+async def _serve(port: int, link: str, opens_browser: bool) -> None:
+    server = LabServer()
+    try:
+        url = await server.start(port) + (f"#{link}" if link else "")
+    except OSError as error:
+        reason = "it is in use" if error.errno == errno.EADDRINUSE else error.strerror
+        raise click.ClickException(f"cannot listen on port {port}: {reason}. Choose another with --port.") from error
+    try:
+        click.echo(f"The laboratory is at {url}\nPress Ctrl-C to stop it.")
+        if opens_browser:
+            threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
+        await asyncio.Event().wait()
+    finally:
+        await server.stop()

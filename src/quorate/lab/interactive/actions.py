@@ -1,0 +1,78 @@
+"""The actions with which a reader controls a run, and their text form in a URL, such as `step:12,crash:1,write`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from itertools import groupby
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+MAX_ACTIONS: Final = 10_000
+
+_NODE: Final = ":[1-9]"
+_MESSAGE: Final = ":[0-9]{1,7}(:[12])?"
+SYNTAX: Final = MappingProxyType(
+    {
+        "step": ("step[:COUNT]", "(:[1-9][0-9]{0,8})?"),
+        "write": ("write[:NODE[:VALUE]]", f"({_NODE}(:[A-Za-z][A-Za-z0-9=_-]{{0,11}})?)?"),
+        **{name: (f"{name}:NODE", _NODE) for name in ("crash", "restart", "timeout")},
+        "partition": ("partition:NODE[:NODE...]", f"({_NODE}){{1,6}}"),
+        **{name: (name, "") for name in ("heal", "hold-timers", "release-timers")},
+        **{name: (f"{name}:MESSAGE[:RUN]", _MESSAGE) for name in ("deliver", "drop", "delay", "duplicate")},
+    }
+)
+"""For each action, its usage and the pattern of its arguments. RUN is 2 for the second run of a comparison."""
+
+
+class InvalidLink(ValueError):
+    """The settings or actions of a run are malformed. The message says what is accepted."""
+
+
+class Action(NamedTuple):
+    """One step of a run, or one intervention."""
+
+    name: str
+    numbers: tuple[int, ...] = ()
+    value: str = ""
+
+    def __str__(self) -> str:
+        return ":".join([self.name, *map(str, self.numbers), *filter(None, [self.value])])
+
+    @property
+    def names_message(self) -> bool:
+        return SYNTAX[self.name][1] == _MESSAGE
+
+
+STEP: Final = Action("step")
+
+
+def parse_actions(text: str, node_count: int) -> tuple[Action, ...]:
+    """Parse a comma-separated list of actions, and expand `step:COUNT`. Raises `InvalidLink`."""
+    actions: list[Action] = []
+    for word in text.split(",") if text else ():
+        name, *arguments = word.split(":")
+        if name not in SYNTAX:
+            raise InvalidLink(f"unknown action {word[:40]!r}: expected one of {', '.join(SYNTAX)}")
+        usage, pattern = SYNTAX[name]
+        if re.fullmatch(pattern, word.removeprefix(name)) is None:
+            raise InvalidLink(f"invalid action {word[:40]!r}: expected {usage}")
+        value = arguments.pop() if name == "write" and len(arguments) == 2 else ""
+        action, count = Action(name, tuple(map(int, arguments)), value), 1
+        if name == "step":
+            action, count = STEP, max(action.numbers, default=1)
+        elif not action.names_message and max(action.numbers, default=0) > node_count:
+            raise InvalidLink(f"invalid action {word!r}: the nodes are numbered from 1 to {node_count}")
+        if len(actions) + count > MAX_ACTIONS:
+            raise InvalidLink(f"a run has at most {MAX_ACTIONS:,} steps: rewind it or start a new one")
+        actions += [action] * count
+    return tuple(actions)
+
+
+def format_actions(actions: Iterable[Action]) -> str:
+    """Return the text that `parse_actions` reads."""
+    words: list[str] = []
+    for action, repeats in groupby(actions):
+        count = len([*repeats])
+        words += [f"step:{count}"] if action == STEP and count > 1 else [str(action)] * count
+    return ",".join(words)

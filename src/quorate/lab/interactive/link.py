@@ -1,0 +1,106 @@
+"""Reads and writes the part of the laboratory's URL after `#`, which determines a run completely.
+
+protocol=raft&nodes=5&seed=7&actions=step:40,write,crash:1,step:90&at=42
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import parse_qsl, urlencode
+
+from quorate.lab.interactive.actions import Action, InvalidLink, format_actions, parse_actions
+from quorate.lab.interactive.systems import PROTOCOLS
+
+MAX_LINK_LENGTH: Final = 32_000
+MIN_NODES: Final = 3
+MAX_NODES: Final = 7
+MAX_SEED: Final = 999_999_999
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The choices that a reader makes before a run starts."""
+
+    protocol: str = "raft"
+    nodes: int = 5
+    seed: int = 0
+    off: tuple[str, ...] = ()
+    """The names of the safety rules that are switched off."""
+    compare: str = ""
+    """The protocol that runs beside the first one, if any."""
+
+    @property
+    def protocols(self) -> tuple[str, ...]:
+        return (self.protocol, self.compare) if self.compare else (self.protocol,)
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A run, and the position in it that is shown. `str` returns its text."""
+
+    settings: Settings
+    actions: tuple[Action, ...]
+    at: int
+    """The number of actions that have been applied. The others have been rewound, and can be replayed."""
+
+    def __str__(self) -> str:
+        settings = self.settings
+        fields = {
+            "protocol": settings.protocol,
+            "compare": settings.compare,
+            "nodes": settings.nodes,
+            "seed": settings.seed,
+            "off": ",".join(settings.off),
+            "actions": format_actions(self.actions),
+            "at": self.at if self.at < len(self.actions) else "",
+        }
+        return urlencode({name: value for name, value in fields.items() if value != ""}, safe=":,")
+
+
+def split_fields(text: str) -> dict[str, str]:
+    """Return the fields of a link, or of a URL that ends with one. Raises `InvalidLink`."""
+    if len(text) > MAX_LINK_LENGTH:
+        raise InvalidLink(f"a link has at most {MAX_LINK_LENGTH:,} characters, not {len(text):,}")
+    fields: dict[str, str] = {}
+    for name, value in parse_qsl(text.rpartition("#")[2], keep_blank_values=True):
+        if name in fields:
+            raise InvalidLink(f"the link has the field {name[:40]!r} twice")
+        fields[name] = value
+    return fields
+
+
+def parse_link(fields: Mapping[str, str]) -> Link:
+    """Return the run that the fields describe. Missing fields have defaults. Raises `InvalidLink`."""
+    for name in fields:
+        check_choice("field", name, ("protocol", "compare", "nodes", "seed", "off", "actions", "at"))
+    defaults = Settings()
+    settings = Settings(
+        fields.get("protocol", defaults.protocol),
+        read_number(fields, "nodes", defaults.nodes, MIN_NODES, MAX_NODES),
+        read_number(fields, "seed", defaults.seed, 0, MAX_SEED),
+        tuple(sorted(set(fields["off"].split(",")))) if fields.get("off") else (),
+        fields.get("compare", ""),
+    )
+    for name in settings.protocols:
+        check_choice("protocol", name, PROTOCOLS)
+    for name in settings.off:
+        check_choice("rule", name, {rule.name: None for each in settings.protocols for rule in PROTOCOLS[each].rules})
+    actions = parse_actions(fields.get("actions", ""), settings.nodes)
+    if not settings.compare and any(action.names_message and action.numbers[1:] == (2,) for action in actions):
+        raise InvalidLink("an action names a message of run 2, but the link has no field 'compare'")
+    return Link(settings, actions, read_number(fields, "at", len(actions), 0, len(actions)))
+
+
+def check_choice(kind: str, value: str, choices: Collection[str]) -> None:
+    if value not in choices:
+        raise InvalidLink(f"unknown {kind} {value[:40]!r}: expected one of {', '.join(choices)}")
+
+
+def read_number(fields: Mapping[str, str], name: str, default: int, lowest: int, highest: int) -> int:
+    text = fields.get(name, str(default))
+    if re.fullmatch("[0-9]{1,9}", text) is None or not lowest <= int(text) <= highest:
+        raise InvalidLink(f"{name} must be a number from {lowest} to {highest}, not {text[:40]!r}")
+    return int(text)

@@ -1,0 +1,373 @@
+"""Runs one protocol step by step, with a network, disks and timers that a reader can interfere with.
+
+A step is the earliest pending event: a message arrives, a disk write completes, or a timer fires. The seed chooses the
+message delays and election timeouts, so the same seed and actions always give the same run. An action that does not
+apply, such as dropping a message that has already arrived, changes nothing. A list of actions therefore stays valid
+when a safety rule is switched off.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from random import Random
+from statistics import fmean
+from string import ascii_uppercase
+from typing import Any, Final
+
+from quorate.lab.interactive.actions import Action
+from quorate.lab.player.frames import (
+    Frame,
+    MessageKind,
+    MessageView,
+    NodeView,
+    StateView,
+    Statistics,
+    ViolationView,
+    digest_of,
+)
+from quorate.lab.player.text import Text
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
+
+NETWORK_DELAY_MS: Final = (9, 12)
+DISK_DELAY_MS: Final = 2
+EXTRA_DELAY_MS: Final = 100
+"""The time that the action `delay` adds."""
+MAX_IN_FLIGHT: Final = 200
+MAX_WRITES: Final = 100
+"""These limits keep a frame drawable, and bound the work that one link can cause."""
+
+
+class System(ABC):
+    """Connects the nodes of one protocol, and the checkers of its guarantees, to a `Run`.
+
+    A method that handles an event returns the sentence that explains it, and raises `Violation` if a check fails.
+    """
+
+    def __init__(self, run: Run) -> None:
+        self.run: Final = run
+
+    def name(self, node: int) -> str:
+        return f"node-{node}"
+
+    @abstractmethod
+    def start(self, node: int) -> None:
+        """Start a node from the contents of its disk."""
+
+    @abstractmethod
+    def crash(self, node: int) -> None:
+        """Discard a node's memory. Its pending `Run.persist` callbacks are never called."""
+
+    @abstractmethod
+    def write(self, node: int | None, value: str) -> Text:
+        """Submit a client's write to a running node, or to the one that a client would choose."""
+
+    @abstractmethod
+    def receive(self, node: int, sender: int, message: Any) -> Text: ...
+
+    @abstractmethod
+    def deadline_ms(self, node: int) -> int | None:
+        """Return the time on a running node's clock at which `tick` is due, or None if it has no timer."""
+
+    @abstractmethod
+    def tick(self, node: int) -> Text: ...
+
+    @abstractmethod
+    def view(self, node: int) -> StateView:
+        """Describe a running or crashed node, without changing anything."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """A safety rule that a reader can switch off."""
+
+    name: str
+    description: Text
+    scenario: str
+    """The demo whose broken run shows what the rule prevents."""
+
+
+@dataclass(frozen=True, slots=True)
+class LabProtocol:
+    """A protocol that a reader can pick in the laboratory."""
+
+    name: str
+    title: Text | str
+    fault_model: Text
+    """The faults under which the protocol is safe."""
+    build: Callable[[Run], System]
+    rules: Sequence[Rule]
+    explanations: Mapping[str, Text]
+    """What a violation means, by the name of its check."""
+    unsafe_actions: Collection[str] = ()
+    """The actions that are outside the fault model, and may cause a violation although all rules are on."""
+
+
+@dataclass(slots=True)
+class Envelope:
+    """A message on the network."""
+
+    id: int
+    sender: int
+    receiver: int
+    message: Any
+    label: Text | str
+    kind: MessageKind
+    sent_ms: int
+    arrival_ms: int
+    trace_number: int
+
+
+class Run:
+    """One execution of a protocol on the nodes 1 to `size`, which ends at the first violation."""
+
+    def __init__(self, protocol: LabProtocol, size: int, seed: int, rules_off: Collection[str] = ()) -> None:
+        self.protocol: Final = protocol
+        self.nodes: Final = tuple(range(1, size + 1))
+        self.rules_off: Final = frozenset(rules_off)
+        self.random: Final = Random(seed)
+        self.trace: Final = Trace()
+        self.now_ms = 0
+        self.sent: Final[list[Envelope]] = []
+        self.in_flight: Final[dict[int, Envelope]] = {}
+        self.crashed: Final[set[int]] = set()
+        self.timers_held = False
+        """Whether a timer fires only through the action `timeout`."""
+        self.violation: Violation | None = None
+        self.sentence = Text("The nodes have started.")
+        self._isolated: Collection[int] = ()
+        self._clock_offsets_ms = dict.fromkeys(self.nodes, 0)
+        self._last_arrival_ms: dict[tuple[int, int], int] = {}
+        self._disk_writes: deque[tuple[int, int, Callable[[], Text]]] = deque()
+        """Tuples of (completion time, node, callback)."""
+        self._write_count = 0
+        self._submitted_ms: dict[str, int] = {}
+        self._commit_times_ms: list[int] = []
+        self._heartbeat_count = 0
+        self._active_node: int | None = None
+        self._delivered: int | None = None
+        self._history = hashlib.sha256()
+        self.system: Final = protocol.build(self)
+        for node in self.nodes:
+            self.system.start(node)
+
+    # --- services for the system -------------------------------------------------------------
+
+    def clock_ms(self, node: int) -> int:
+        return self.now_ms + self._clock_offsets_ms[node]
+
+    def send(self, sender: int, receiver: int, message: object, label: Text | str, kind: MessageKind) -> None:
+        """Send an immutable message. A link keeps its messages in order unless the reader interferes."""
+        link, name = (sender, receiver), self.system.name
+        arrival_ms = max(self.now_ms + self.random.randint(*NETWORK_DELAY_MS), self._last_arrival_ms.get(link, 0))
+        self._last_arrival_ms[link] = arrival_ms
+        number = self.trace.send(name(sender), self.now_ms / 1000, name(receiver), str(label))
+        self._add(Envelope(0, sender, receiver, message, label, kind, self.now_ms, arrival_ms, number))
+
+    def persist(self, node: int, on_durable: Callable[[], Text]) -> None:
+        """Start a disk write. Writes complete in order, each in a step of its own, unless the node crashes first."""
+        self._disk_writes.append((self.now_ms + DISK_DELAY_MS, node, on_durable))
+
+    def note(self, node: int | None, kind: str, text: str) -> None:
+        """Add an event to the space-time diagram. `kind` is a `TraceEvent.kind`."""
+        self.trace.note(FAULTS_PLACE if node is None else self.system.name(node), self.now_ms / 1000, kind, text)
+
+    def on_committed(self, value: str) -> None:
+        """Record that the client's write of `value` could now be acknowledged. Only the first call counts."""
+        if (submitted_ms := self._submitted_ms.pop(value, None)) is not None:
+            self._commit_times_ms.append(self.now_ms - submitted_ms)
+
+    def _add(self, envelope: Envelope) -> None:
+        self.sent.append(envelope)
+        envelope.id = len(self.sent)
+        self.in_flight[envelope.id] = envelope
+        self._heartbeat_count += envelope.kind == "heartbeat"
+
+    # --- steps -------------------------------------------------------------------------------
+
+    def next_event(self) -> tuple[int, Callable[[], Text]] | None:
+        """Return the time and the handler of the earliest pending event, or None if there is none."""
+        events: list[tuple[int, Callable[[], Text]]] = []
+        if self._disk_writes:
+            events.append((self._disk_writes[0][0], self._finish_disk_write))
+        if self.in_flight:
+            envelope = min(self.in_flight.values(), key=lambda envelope: envelope.arrival_ms)
+            events.append((envelope.arrival_ms, partial(self._deliver, envelope)))
+        events += [
+            (self.now_ms + remaining_ms, partial(self._fire_timer, node))
+            for node in self.nodes
+            if not self.timers_held and (remaining_ms := self._timeout_ms(node)) is not None
+        ]
+        return min(events, key=lambda event: event[0], default=None)
+
+    def _step(self) -> Text:
+        if (event := self.next_event()) is None:
+            return Text("Nothing is pending. Submit a write or fire a timeout.")
+        self.now_ms = max(self.now_ms, event[0])
+        return event[1]()
+
+    def _finish_disk_write(self) -> Text:
+        _, self._active_node, on_durable = self._disk_writes.popleft()
+        return on_durable()
+
+    def _deliver(self, envelope: Envelope) -> Text:
+        del self.in_flight[envelope.id]
+        node, sender, label = envelope.receiver, envelope.sender, envelope.label
+        if node in self.crashed:
+            return Text("Node {node} is down, so it misses “{label}”.", node=node, label=label)
+        if (node in self._isolated) != (sender in self._isolated):
+            return Text("The partition keeps “{label}” from reaching node {node}.", node=node, label=label)
+        self._active_node, self._delivered = node, envelope.id
+        self.trace.receive(self.system.name(node), self.now_ms / 1000, envelope.trace_number)
+        return self.system.receive(node, sender, envelope.message)
+
+    def _timeout_ms(self, node: int) -> int | None:
+        deadline_ms = None if node in self.crashed else self.system.deadline_ms(node)
+        return None if deadline_ms is None else max(deadline_ms - self.clock_ms(node), 0)
+
+    def _fire_timer(self, node: int) -> Text:
+        """Advance the node's clock to its deadline. While the timers are held, that time passes for all nodes."""
+        if (remaining_ms := self._timeout_ms(node)) is None:
+            return Text("Node {node} has no timer running.", node=node)
+        if self.timers_held:
+            self.now_ms += remaining_ms
+        else:
+            self._clock_offsets_ms[node] += remaining_ms
+        self._active_node = node
+        return self.system.tick(node)
+
+    # --- actions -----------------------------------------------------------------------------
+
+    def apply(self, action: Action) -> None:
+        """Carry out an action, and record the violation if a checker finds one."""
+        assert self.violation is None, "the run has ended"
+        self._active_node = self._delivered = None
+        try:
+            self.sentence = self._perform(action)
+        except Violation as violation:
+            self.violation = violation
+            self.sentence = Text("A checker stops the run, because this step violates a guarantee.")
+            self.note(self._active_node, "violation", violation.check)
+        self._history.update(f"{self.now_ms} {len(self.sent)} {self.sentence}\n".encode())
+
+    def _perform(self, action: Action) -> Text:
+        if action.name in ("write", "timeout", "duplicate", "restart") and len(self.in_flight) >= MAX_IN_FLIGHT:
+            return Text("Too many messages are in flight. Let some of them arrive first.")
+        match action.name, action.numbers:
+            case "step", _:
+                return self._step()
+            case "write" | "crash", [node] if node in self.crashed:
+                return Text("Node {node} is down.", node=node)
+            case "write", nodes:
+                return self._write(nodes[0] if nodes else None, action.value)
+            case "crash", [node]:
+                return self._crash(node)
+            case "restart", [node]:
+                return self._restart(node)
+            case "timeout", [node]:
+                return self._fire_timer(node)
+            case "partition" | "heal", nodes:
+                return self._partition(sorted(set(nodes)))
+            case "hold-timers", _:
+                self.timers_held = True
+                return Text("From now on, a timeout fires only on request.")
+            case "release-timers", _:
+                self.timers_held = False
+                return Text("From now on, timeouts fire when they are due.")
+        return self._interfere(action.name, action.numbers[0])
+
+    def _write(self, node: int | None, value: str) -> Text:
+        if self._write_count == MAX_WRITES:
+            return Text("A run has at most {count} writes.", count=MAX_WRITES)
+        cycle, letter = divmod(self._write_count, len(ascii_uppercase))
+        value = value or f"{ascii_uppercase[letter]}{cycle or ''}"
+        self._write_count += 1
+        self._submitted_ms[value], self._active_node = self.now_ms, node
+        return self.system.write(node, value)
+
+    def _crash(self, node: int) -> Text:
+        self._active_node = node
+        self.crashed.add(node)
+        self._disk_writes = deque(write for write in self._disk_writes if write[1] != node)
+        self.note(node, "crash", "")
+        self.system.crash(node)
+        return Text("Node {node} crashes, and loses everything that is not on its disk.", node=node)
+
+    def _restart(self, node: int) -> Text:
+        if node not in self.crashed:
+            return Text("Node {node} is already running.", node=node)
+        self._active_node = node
+        self.crashed.remove(node)
+        self.note(node, "start", "")
+        self.system.start(node)
+        return Text("Node {node} restarts with what is on its disk.", node=node)
+
+    def _partition(self, isolated: Sequence[int]) -> Text:
+        others = [node for node in self.nodes if node not in isolated]
+        self._isolated = isolated if others else ()
+        sentence = Text("All nodes can reach each other.")
+        if self._isolated:
+            left, right = (f"{{{', '.join(map(str, side))}}}" for side in (isolated, others))
+            sentence = Text("The network splits into {left} and {right}.", left=left, right=right)
+        self.note(None, "fault", str(sentence))
+        return sentence
+
+    def _interfere(self, name: str, message_id: int) -> Text:
+        if (envelope := self.in_flight.get(message_id)) is None:
+            return Text("Message {id} is not in flight.", id=message_id)
+        if name == "deliver":
+            return self._deliver(envelope)
+        message = Text(
+            "“{label}” from node {a} to node {b}", label=envelope.label, a=envelope.sender, b=envelope.receiver
+        )
+        if name == "drop":
+            del self.in_flight[message_id]
+            return Text("The network loses {message}.", message=message)
+        arrival_ms = max(envelope.arrival_ms, self.now_ms)
+        if name == "delay":
+            envelope.arrival_ms = arrival_ms + EXTRA_DELAY_MS
+            return Text("The network delays {message} by {time} ms.", message=message, time=EXTRA_DELAY_MS)
+        self._add(replace(envelope, sent_ms=self.now_ms, arrival_ms=arrival_ms + NETWORK_DELAY_MS[0]))
+        return Text("The network duplicates {message}.", message=message)
+
+    # --- results -----------------------------------------------------------------------------
+
+    def frame(self, caption: Text | str = "") -> Frame:
+        """Describe the current state for the browser."""
+        violation = None
+        if self.violation is not None:
+            check = self.violation.check
+            explanation = self.protocol.explanations.get(check) or Text("The check “{check}” has failed.", check=check)
+            violation = ViolationView(explanation, str(self.violation))
+        times_ms = self._commit_times_ms
+        mean_ms = round(fmean(times_ms), 1) if times_ms else None
+        return Frame(
+            self.now_ms,
+            self.sentence,
+            [*map(self._view_node, self.nodes)],
+            [*map(self._view_message, self.in_flight.values())],
+            self._active_node,
+            self._delivered,
+            violation,
+            Statistics(len(self.sent), self._heartbeat_count, self._write_count, len(times_ms), mean_ms),
+            caption,
+        )
+
+    def _view_node(self, node: int) -> NodeView:
+        name, side = self.system.name(node), int(node in self._isolated)
+        timeout_ms = None if self.timers_held else self._timeout_ms(node)
+        is_up = node not in self.crashed
+        return NodeView(node, name, is_up, self.trace.lamport_time(name), self.system.view(node), timeout_ms, side)
+
+    def _view_message(self, envelope: Envelope) -> MessageView:
+        progress = round(min((self.now_ms - envelope.sent_ms) / (envelope.arrival_ms - envelope.sent_ms), 1), 2)
+        return MessageView(envelope.id, envelope.sender, envelope.receiver, envelope.label, envelope.kind, progress)
+
+    def digest(self) -> str:
+        """Return a hash of all steps so far and of the current state."""
+        return digest_of([self.frame()], self._history.digest())

@@ -1,0 +1,212 @@
+"""The HTTP server of `quorate lab`, which turns a link into the frames that the page draws.
+
+    GET  /-/catalog    the protocols, their rules and the scenarios (`Catalog`)
+    POST /-/view       a `ViewRequest`, to which the response is a `View`, or 400 with a line of text
+
+Every request carries the whole link, so the server keeps only a cache. A link is that of `interactive.link`, or names
+a demo, as in `scenario=raft&broken=1&at=12`. It can only select from fixed lists, and never contains code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+
+from quorate.lab.demos.api import DEMO_NAMES, Outcome, load_demo
+from quorate.lab.interactive.actions import STEP, InvalidLink, parse_actions
+from quorate.lab.interactive.link import (
+    MAX_LINK_LENGTH,
+    Link,
+    Settings,
+    check_choice,
+    parse_link,
+    read_number,
+    split_fields,
+)
+from quorate.lab.interactive.run import Rule
+from quorate.lab.interactive.session import Session
+from quorate.lab.interactive.systems import PROTOCOLS
+from quorate.lab.player.frames import Frame, digest_of
+from quorate.lab.player.text import Text, to_json
+from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
+from quorate.net.http1.rebinding import foreign_host
+from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.net.http1.strict_input import parse_body, read_json_object, read_query
+from quorate.services.web import RESPONSE_HEADERS, load_page
+
+HOST: Final = "127.0.0.1"
+CACHED_SESSIONS: Final = 4
+
+
+class ProtocolInfo(msgspec.Struct, frozen=True):
+    """A protocol in the page's menu. See `LabProtocol`."""
+
+    name: str
+    title: Text | str
+    fault_model: Text
+    rules: Sequence[Rule]
+
+
+class Catalog(msgspec.Struct, frozen=True):
+    """The contents of the page's menus."""
+
+    protocols: Sequence[ProtocolInfo]
+    scenarios: Mapping[str, Text]
+    """The summary of each demo, by name."""
+
+
+class ViewRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Asks for the view of a link, optionally after more actions."""
+
+    link: str
+    action: str = ""
+    """`step` replays the next action after a rewind. Anything else replaces the actions that were rewound."""
+
+
+class View(msgspec.Struct, frozen=True):
+    """Everything that the page shows for one link."""
+
+    link: str
+    frames: Sequence[Frame]
+    """One frame, or two in a comparison."""
+    at: int
+    length: int
+    """The highest value of `at`."""
+    can_step: bool
+    digest: str
+    settings: Settings | None = None
+    """None for a scenario that is only a recording, and so accepts no action but `step`."""
+    timers_held: bool = False
+    scenario: str = ""
+    broken: bool = False
+    conclusion: Text | str = ""
+    """Set at the end of a scenario."""
+
+
+class Laboratory:
+    """Computes views. A step continues a cached session, and a rewind replays the actions from the start."""
+
+    def __init__(self) -> None:
+        self._sessions: deque[Session] = deque(maxlen=CACHED_SESSIONS)
+        self._outcomes: dict[tuple[str, bool], Outcome] = {}
+
+    def view(self, link: str, action: str = "") -> View:
+        """Return the view for the fields of a `ViewRequest`. Raises `InvalidLink`."""
+        fields = split_fields(link)
+        return self._view_scenario(fields, action) if "scenario" in fields else self._view(parse_link(fields), action)
+
+    def _view(self, link: Link, action: str) -> View:
+        added = parse_actions(action, link.settings.nodes)
+        if added == (STEP,) and link.at < len(link.actions):
+            link = replace(link, at=link.at + 1)
+        elif added:
+            link = Link(link.settings, link.actions[: link.at] + added, link.at + len(added))
+            parse_link(split_fields(str(link)))  # Never hand out a link that would be refused.
+        session = self._session_at(link)
+        link = replace(link, at=len(session.actions))  # It is lower if a violation came first.
+        length = link.at if session.has_violation else len(link.actions)
+        can_step = not session.has_violation and (link.at < length or not session.is_idle)
+        frames, timers_held = [run.frame() for run in session.runs], session.runs[0].timers_held
+        return View(str(link), frames, link.at, length, can_step, session.digest(), link.settings, timers_held)
+
+    def _session_at(self, link: Link) -> Session:
+        actions = [*link.actions[: link.at]]
+        candidates = [
+            session
+            for session in self._sessions
+            if session.settings == link.settings and session.actions == actions[: len(session.actions)]
+        ]
+        if candidates:
+            self._sessions.remove(session := max(candidates, key=lambda session: len(session.actions)))
+        else:
+            session = Session(link.settings)
+        for action in actions[len(session.actions) :]:
+            session.apply(action)
+        self._sessions.append(session)
+        return session
+
+    def _view_scenario(self, fields: Mapping[str, str], action: str) -> View:
+        for field in fields:
+            check_choice("field", field, ("scenario", "broken", "at"))
+        name, broken = fields["scenario"], bool(read_number(fields, "broken", 0, 0, 1))
+        check_choice("scenario", name, DEMO_NAMES)
+        if (outcome := self._outcomes.get((name, broken))) is None:
+            outcome = self._outcomes[name, broken] = load_demo(name).run(broken)
+        length = len(outcome.frames) - 1
+        at = min(read_number(fields, "at", 0, 0, length) + (action == "step"), length)
+        link = outcome.link_at(at)
+        if action not in ("", "step"):
+            if link is None:
+                raise InvalidLink(f"the scenario {name} is a recording: pick a protocol to control a run")
+            return self._view(link, action)
+        session = None if link is None else self._session_at(link)
+        return View(
+            f"scenario={name}{'&broken=1' if broken else ''}&at={at}",
+            [outcome.frames[at]],
+            at,
+            length,
+            can_step=at < length,
+            digest=digest_of(outcome.frames[: at + 1]) if session is None else session.digest(),
+            settings=None if session is None else session.settings,
+            timers_held=session is not None and session.runs[0].timers_held,
+            scenario=name,
+            broken=broken,
+            conclusion=outcome.conclusion if at == length else "",
+        )
+
+
+class LabServer:
+    """Serves the laboratory on the loopback address, to its own page only."""
+
+    def __init__(self) -> None:
+        self._laboratory = Laboratory()
+        # Some demos run the simulator, which needs a thread without an event loop, and one run at a time.
+        self._thread = ThreadPoolExecutor(1)
+        protocols = [ProtocolInfo(each.name, each.title, each.fault_model, each.rules) for each in PROTOCOLS.values()]
+        catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES})
+        self._pages = {**load_page("lab"), "/-/catalog": _json_response(catalog)}
+        options = HttpOptions(max_connections=64, max_body_bytes=4 * MAX_LINK_LENGTH, keep_alive_s=60)
+        self._server = HttpServer(self._handle, options)
+
+    async def start(self, port: int) -> str:
+        """Listen on a port, or on any free one for 0, and return the page's URL. Raises `OSError`."""
+        await self._server.listener.bind(HOST, port)
+        return f"http://{HOST}:{self._server.listener.port}/"
+
+    async def stop(self) -> None:
+        await self._server.stop()
+        self._thread.shutdown(cancel_futures=True)
+
+    def _handle(self, request: Request) -> HandlerResult:
+        own_origin = f"http://{request.headers.get('host', '')}"
+        if foreign_host(HOST, request) is not None or request.headers.get("origin", own_origin) != own_origin:
+            return text_response(f"the laboratory serves only its own page on {HOST}\n", HTTPStatus.FORBIDDEN)
+        try:
+            read_query(request)
+            if request.method in ("GET", "HEAD") and request.path in self._pages:
+                return self._pages[request.path]
+            if (request.method, request.path) != ("POST", "/-/view"):
+                return text_response("not found: the laboratory is at /\n", HTTPStatus.NOT_FOUND)
+            if request.headers.get("content-type", "").partition(";")[0] != "application/json":
+                return text_response("the content type must be application/json\n", HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+            body = parse_body(read_json_object(request), ViewRequest)
+        except BadRequestError as error:
+            return text_response(f"{error}\n", HTTPStatus.BAD_REQUEST)
+        return asyncio.get_running_loop().run_in_executor(self._thread, self._respond, body)
+
+    def _respond(self, request: ViewRequest) -> Response:
+        try:
+            return _json_response(self._laboratory.view(request.link, request.action))
+        except InvalidLink as error:
+            return text_response(f"{error}\n", HTTPStatus.BAD_REQUEST)
+
+
+def _json_response(value: object) -> Response:
+    return Response(HTTPStatus.OK, "application/json", to_json(value), RESPONSE_HEADERS)
