@@ -1,13 +1,13 @@
 """The list of demos, and the interface that each demo implements.
 
-A demo is a module of this package that defines `run(broken: bool) -> Outcome`. Its docstring explains the scenario, and
+A demo is a module of this package or of `protocols` that defines `run(broken: bool) -> Outcome`. Its docstring explains the scenario, and
 `quorate demo` lists the first line. With `broken=True`, the demo runs the same scenario without the mechanism that it
 teaches. Demos are deterministic.
 """
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -73,5 +73,6 @@ class Demo:
 
 def load_demo(name: str) -> Demo:
     """Import the demo called `name`, which must be in `DEMO_NAMES`."""
-    module = importlib.import_module(f"quorate.lab.demos.{name.replace('-', '_')}")
+    candidates = [f"quorate.lab.demos.{package}{name.replace('-', '_')}" for package in ("", "protocols.")]
+    module = importlib.import_module(next(filter(importlib.util.find_spec, candidates)))
     return Demo(Text((module.__doc__ or "").partition("\n")[0]), module.run)

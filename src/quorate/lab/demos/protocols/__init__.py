@@ -1,0 +1,1 @@
+"""The demos of the consensus protocols and of two-phase commit."""
