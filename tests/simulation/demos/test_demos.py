@@ -7,6 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
+from quorate.lab.player.text import to_json
 from tests.support.marks import integration
 from tests.support.paths import DOCS
 
@@ -22,10 +23,12 @@ def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken:
     demo = load_demo(name)
     outcome = demo.run(broken)
     assert outcome.anomaly == broken, outcome.conclusion
-    assert demo.summary.endswith("."), "the first line of the docstring must be a complete sentence"
+    assert str(demo.summary).endswith("."), "the first line of the docstring must be a complete sentence"
     assert outcome.conclusion
     assert 0 < len(outcome.events) <= MAX_EVENTS
-    assert demo.run(broken) == outcome
+    again = demo.run(broken)
+    assert (again.events, again.link) == (outcome.events, outcome.link)
+    assert to_json([again.frames, again.conclusion]) == to_json([outcome.frames, outcome.conclusion])
 
     svg = outcome.svg().encode()
     image = ElementTree.fromstring(svg)
@@ -34,7 +37,12 @@ def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken:
     assert len(svg) <= MAX_SVG_BYTES
 
 
-def test_every_demo_has_a_page_and_two_images() -> None:
-    assert set(DEMO_NAMES) <= {page.stem for page in (DOCS / "concepts").glob("*.md")}
+@pytest.mark.parametrize("directory", ["concepts", "zh/concepts"])
+def test_every_demo_appears_in_a_page(directory: str) -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in (DOCS / directory).glob("*.md"))
+    assert [name for name in DEMO_NAMES if f"/{name}.svg" not in text and f"/{name}-broken.svg" not in text] == []
+
+
+def test_every_demo_has_two_images() -> None:
     images = {image.stem for image in (DOCS / "images" / "concepts").glob("*.svg")}
     assert images == {*DEMO_NAMES, *(f"{name}-broken" for name in DEMO_NAMES)}

@@ -17,7 +17,7 @@ def demo(*arguments: str) -> Result:
 
 def test_demos_are_listed_in_course_order() -> None:
     rows = [line.split(maxsplit=1) for line in demo().stdout.splitlines()[1:]]
-    assert rows == [[name, load_demo(name).summary] for name in DEMO_NAMES]
+    assert rows == [[name, str(load_demo(name).summary)] for name in DEMO_NAMES]
 
 
 @pytest.mark.parametrize("options", [(), ("--broken",)])
@@ -27,7 +27,7 @@ def test_demo_prints_diagram_and_conclusion_and_saves_svg(options: tuple[str, ..
     outcome = load_demo("paxos").run(bool(options))
     assert result.exit_code == 0
     assert "acceptor-1" in result.stdout.splitlines()[0]
-    assert " ".join(result.stdout.split()).endswith(" ".join(outcome.conclusion.split()))
+    assert " ".join(result.stdout.split()).endswith(" ".join(str(outcome.conclusion).split()))
     assert file.read_text(encoding="utf-8") == outcome.svg()
 
 

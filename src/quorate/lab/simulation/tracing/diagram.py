@@ -50,11 +50,11 @@ class DiagramLayout:
 def lay_out(events: Iterable[TraceEvent]) -> DiagramLayout:
     """Return the layout of a diagram that shows `events`."""
     rows = tuple(sorted(events, key=lambda event: event.number))
-    places = sorted({event.place for event in rows} - {FAULTS_PLACE}, key=_column_key)
+    places = sorted({event.place for event in rows} - {FAULTS_PLACE}, key=column_key)
     return DiagramLayout(rows, tuple(places), tuple(_arrows(rows)), tuple(_downtimes(rows, places)))
 
 
-def _column_key(place: str) -> tuple[int, str, int, str]:
+def column_key(place: str) -> tuple[int, str, int, str]:
     """Sort nodes first, then clients, then other places, each in numeric order."""
     match = re.fullmatch(r"(.*?)([0-9]{0,9})", place, re.DOTALL)
     assert match is not None, "the pattern matches every string"

@@ -1,0 +1,80 @@
+"""Embeds a recording and the player in HTML that needs no server.
+
+A recording can contain any text from a client or from a reader's code, so it is embedded only as escaped JSON. The
+fragments are also valid XML.
+"""
+
+from __future__ import annotations
+
+import html
+import re
+from importlib.resources import files
+from typing import Final
+
+from quorate.lab.player.frames import Recording
+from quorate.lab.player.text import to_json
+
+_MOUNT_SCRIPT: Final = """
+for (const element of document.querySelectorAll(".quorate-recording")) {
+  const language = (element.lang || navigator.language).startsWith("zh") ? "zh" : "en";
+  const recording = JSON.parse(element.querySelector("script").textContent);
+  QuoratePlayer.mount(element.appendChild(document.createElement("div")), recording, { language });
+}
+"""
+
+_PAGE: Final = """<!DOCTYPE html>
+<html lang="en">
+<head>
+<meta charset="utf-8"/>
+<meta name="viewport" content="width=device-width"/>
+<title>{title}</title>
+<style>
+:root {{ color-scheme: light dark; }}
+body {{ font: 14px/1.45 system-ui, sans-serif; max-width: 900px; margin: 0 auto; padding: 16px; }}
+</style>
+</head>
+<body>
+<noscript><h1>{title}</h1><ol>{steps}</ol><p>{conclusion}</p></noscript>
+{player}
+</body>
+</html>
+"""
+
+
+def render_page(recording: Recording) -> str:
+    """Return a self-contained HTML page that plays a recording. Without JavaScript, it lists the steps."""
+    steps = [f"{frame.sentence} {frame.violation.explanation if frame.violation else ''}" for frame in recording.frames]
+    return _PAGE.format(
+        title=html.escape(str(recording.title)),
+        steps="".join(f"<li>{html.escape(step.strip())}</li>" for step in steps),
+        conclusion=html.escape(str(recording.conclusion)),
+        player=render_player(recording),
+    )
+
+
+def render_player(recording: Recording) -> str:
+    """Return the HTML for a page's only player, including its style sheet and script."""
+    return (
+        f"<style>/*<![CDATA[*/\n{player_style()}/*]]>*/</style>\n"
+        f"{render_recording(recording)}\n"
+        f"<script>/*<![CDATA[*/\n{player_script()}/*]]>*/</script>"
+    )
+
+
+def render_recording(recording: Recording, language: str = "") -> str:
+    """Return the element that `player_script` turns into a player. The default language is the browser's."""
+    data = re.sub("[<>&]", lambda match: f"\\u{ord(match[0]):04x}", to_json(recording).decode())
+    return f'<div class="quorate-recording" lang="{language}"><script type="application/json">{data}</script></div>'
+
+
+def player_script() -> str:
+    """Return the script that starts a player for each recording that precedes it in the page."""
+    return _read("player.js") + _MOUNT_SCRIPT
+
+
+def player_style() -> str:
+    return _read("player.css")
+
+
+def _read(name: str) -> str:
+    return (files("quorate.services.web") / "player" / name).read_text(encoding="utf-8")
