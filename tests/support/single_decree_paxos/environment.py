@@ -1,4 +1,4 @@
-"""An in-memory network, disks and hosts for running single-decree Paxos, with a checker for its safety properties.
+"""An in-memory network, disks and hosts for running single-decree Paxos under its safety checker.
 
 A `FaultModel`, either seeded or scripted, decides the delay of every message and write.
 """
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import Message, NodeId
+from quorate.lab.interactive.checkers import ChosenValueChecker
 from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
 from quorate.lab.textbook.single_decree_paxos.hard_state import decode_acceptor
 from quorate.lab.textbook.single_decree_paxos.messages import (
@@ -23,15 +24,10 @@ from quorate.lab.textbook.single_decree_paxos.messages import (
     Effects,
     Prepare,
     Promise,
-    Proposal,
     Rejected,
 )
 
 MAX_STRAGGLER_DELAY_MS: Final = 600
-
-
-class Violation(AssertionError):
-    """Raised when the protocol breaks one of its guarantees."""
 
 
 class Roles(NamedTuple):
@@ -54,30 +50,6 @@ class FaultModel(Protocol):
         ...
 
     def write_ms(self) -> int: ...
-
-
-class SafetyChecker:
-    """Determines which values are chosen from all proposals that the acceptors have ever durably accepted."""
-
-    def __init__(self, acceptors: Majority) -> None:
-        self._acceptors = acceptors
-        self.proposed: set[bytes] = set()
-        self.accepted: dict[Proposal, set[NodeId]] = {}
-        self.chosen: set[bytes] = set()
-
-    def on_accepted(self, node: NodeId, proposal: Proposal) -> None:
-        accepted_by = self.accepted.setdefault(proposal, set())
-        accepted_by.add(node)
-        if self._acceptors.is_quorum(accepted_by):
-            self.chosen.add(proposal.value)
-            if len(self.chosen) > 1:
-                raise Violation(f"two values were chosen: {sorted(self.chosen)}")
-            if proposal.value not in self.proposed:
-                raise Violation(f"{proposal.value!r} was chosen but never proposed")
-
-    def on_learned(self, node: NodeId, value: bytes) -> None:
-        if value not in self.chosen:
-            raise Violation(f"node {node} learned {value!r}, which was not chosen")
 
 
 @dataclass(slots=True)
@@ -121,7 +93,7 @@ class Environment:
         """Create the hosts. `proposers` maps each proposer to the time of its first start, in milliseconds."""
         self.now_ms = 0
         self.faults = faults
-        self.checker = SafetyChecker(Majority(acceptors))
+        self.checker = ChosenValueChecker(Majority(acceptors))
         self.delivered = 0
         self.after_write: Callable[[NodeId], None] = lambda node: None
         """Called once a state is durable and its messages are sent, which is when a crash is most likely to expose a

@@ -9,17 +9,10 @@ from typing import Final
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import NodeId
+from quorate.lab.interactive.systems.single_decree_paxos import AcceptsBelowPromise, IgnoresAcceptedValues
 from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
-from quorate.lab.textbook.single_decree_paxos.messages import NO_BALLOT, Accept, Accepted, Ballot, Effects, ToAcceptor
+from quorate.lab.textbook.single_decree_paxos.messages import NO_BALLOT, Accepted, Ballot
 from tests.support.single_decree_paxos.environment import Roles
-
-
-class IgnoresAcceptedValues(Proposer):
-    """Proposes its own value even if a promise reported an accepted one."""
-
-    def _value_to_propose(self) -> bytes:
-        assert self._value is not None
-        return self._value
 
 
 class PicksLowestBallot(Proposer):
@@ -65,13 +58,6 @@ class LosesProposalOnRestart(Acceptor):
     def __init__(self, learners: tuple[NodeId, ...], recovered: bytes | None = None) -> None:
         super().__init__(learners, recovered)
         self.accepted = None
-
-
-class AcceptsBelowPromise(Acceptor):
-    """Checks its promise when it handles `Prepare`, but not when it handles `Accept`."""
-
-    def receive(self, sender: NodeId, message: ToAcceptor) -> Effects:
-        return self._handle_accept(message) if isinstance(message, Accept) else super().receive(sender, message)
 
 
 class IgnoresBallots(Learner):

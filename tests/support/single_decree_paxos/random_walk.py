@@ -5,7 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from quorate.consensus.api.replica import NodeId
-from tests.support.single_decree_paxos.environment import CORRECT_ROLES, Environment, RandomFaults, Roles, Violation
+from quorate.lab.simulation.runtime.violation import Violation
+from tests.support.single_decree_paxos.environment import CORRECT_ROLES, Environment, RandomFaults, Roles
 
 FAULT_PHASE_MS = 1_000
 RECOVERY_TIMEOUT_MS = 60_000
@@ -55,5 +56,5 @@ def walk(seed: int, roles: Roles = CORRECT_ROLES) -> Environment:
     env.faults = RandomFaults(random)
     env.run(FAULT_PHASE_MS + RECOVERY_TIMEOUT_MS, env.have_all_learned)
     if not env.have_all_learned():
-        raise Violation("a learner did not learn the value after the faults ended")
+        raise Violation("termination", "a learner did not learn the value after the faults ended")
     return env

@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 
+from quorate.lab.interactive.checkers import DecisionChecker
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
 from quorate.lab.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
@@ -21,15 +22,14 @@ class Version:
     readers: list[int] = field(default_factory=list)
 
 
-class TransactionChecker:
+class TransactionChecker(DecisionChecker):
     """Observes the durable records of an environment, and verifies the run once it has ended."""
 
     def __init__(self, env: Environment) -> None:
+        super().__init__()
         self.env = env
         self.begun: dict[int, dict[Address, bytes]] = {}
         """The operations of each transaction, by transaction number."""
-        self.decisions: dict[int, bool] = {}
-        """Whether each transaction committed, according to its first durable decision record."""
         self.apply_counts: Counter[tuple[Address, int]] = Counter()
         """How many times each participant applied each transaction."""
         self.versions: dict[tuple[Address, str], list[Version]] = {}
@@ -40,12 +40,12 @@ class TransactionChecker:
 
     def on_record(self, host: Address, record: AnyRecord) -> None:
         if isinstance(record, Committed):
-            self._record_decision(host, record.number, True)
+            self.on_decision(host, record.number, True)
         elif isinstance(record, Prepared):
             self._on_prepared(host, record)
         elif isinstance(record, Resolved):
             number = self._number(record.transaction)
-            self._record_decision(host, number, record.committed)
+            self.on_decision(host, number, record.committed)
             prepared = self._prepared.pop((host, number), None)
             if record.committed:
                 assert prepared is not None
@@ -58,14 +58,6 @@ class TransactionChecker:
         self._prepared[host, number] = record
         for key in record.reads:
             self._history(host, key)[-1].readers.append(number)
-
-    def _record_decision(self, host: Address, number: int, committed: bool) -> None:
-        first_decision = self.decisions.setdefault(number, committed)
-        require(
-            first_decision == committed,
-            "agreement",
-            f"{host} recorded committed={committed} for transaction {number}, contradicting an earlier decision",
-        )
 
     def _history(self, host: Address, key: str) -> list[Version]:
         return self.versions.setdefault((host, key), [Version(None)])

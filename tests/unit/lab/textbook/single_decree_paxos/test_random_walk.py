@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.single_decree_paxos.environment import Roles, Violation
+from quorate.lab.simulation.runtime.violation import Violation
+from tests.support.single_decree_paxos.environment import Roles
 from tests.support.single_decree_paxos.mutants import MUTANTS
 from tests.support.single_decree_paxos.random_walk import walk
 
