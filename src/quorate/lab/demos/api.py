@@ -25,12 +25,16 @@ DEMO_NAMES: Final = (
     "quorums",
     "logical-clocks",
     "paxos",
+    "duelling-proposers",
     "raft",
     "zab",
     "two-phase-commit",
+    "coordinator-crash",
     "state-machines",
     "failure-detection",
+    "floodset",
     "leases",
+    "crdts",
     "choosing",
 )
 """The demos in course order. Each is named after its page in `docs/concepts/`."""

@@ -60,8 +60,11 @@ class System(ABC):
         """Start a node from the contents of its disk."""
 
     @abstractmethod
-    def crash(self, node: int) -> None:
-        """Discard a node's memory. Its pending `Run.persist` callbacks are never called."""
+    def crash(self, node: int) -> Text | None:
+        """Discard a node's memory, and return a sentence if the crash has further effects.
+
+        The node's pending `Run.persist` callbacks are never called.
+        """
 
     @abstractmethod
     def write(self, node: int | None, value: str) -> Text:
@@ -295,8 +298,8 @@ class Run:
         self.crashed.add(node)
         self._disk_writes = deque(write for write in self._disk_writes if write[1] != node)
         self.note(node, "crash", "")
-        self.system.crash(node)
-        return Text("Node {node} crashes, and loses everything that is not on its disk.", node=node)
+        sentence = self.system.crash(node)
+        return sentence or Text("Node {node} crashes, and loses everything that is not on its disk.", node=node)
 
     def _restart(self, node: int) -> Text:
         if node not in self.crashed:

@@ -26,7 +26,7 @@ def test_demo_prints_diagram_and_conclusion_and_saves_svg(options: tuple[str, ..
     result = demo("paxos", *options, "--svg", str(file))
     outcome = load_demo("paxos").run(bool(options))
     assert result.exit_code == 0
-    assert "acceptor-1" in result.stdout.splitlines()[0]
+    assert "node-1" in result.stdout.splitlines()[0]
     assert " ".join(result.stdout.split()).endswith(" ".join(str(outcome.conclusion).split()))
     assert file.read_text(encoding="utf-8") == outcome.svg()
 
