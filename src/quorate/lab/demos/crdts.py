@@ -30,5 +30,7 @@ def run(broken: bool) -> Outcome:
 
     carts = ", ".join(f"{{{', '.join(process.replica.data)}}}" for process in system.processes.values())
     if script.run.violation:
-        return script.outcome(Text("The carts are {carts}. Node 1 took the removed tea for a new element.", carts=carts))
+        return script.outcome(
+            Text("The carts are {carts}. Node 1 took the removed tea for a new element.", carts=carts)
+        )
     return script.outcome(Text("The carts are {carts}. Both of Ann's changes have survived.", carts=carts))

@@ -33,4 +33,9 @@ def run(broken: bool) -> Outcome:
     script.do("restart:1")
     downtime_ms = script.run.now_ms - crashed_ms
     script.settle()
-    return script.outcome(Text("The participants kept their locks for the {time} ms that the coordinator was down, and then committed.", time=downtime_ms))
+    return script.outcome(
+        Text(
+            "The participants kept their locks for the {time} ms that the coordinator was down, and then committed.",
+            time=downtime_ms,
+        )
+    )

@@ -38,7 +38,9 @@ def run(broken: bool) -> Outcome:
     script.settle(_is_between_proposers, until=lambda: proposers[1].phase is Phase.BACK_OFF)
 
     if script.run.violation:
-        conclusion = Text("Node 2 broke its promise and accepted red. Node 3 relied on that promise, so blue was chosen too.")
+        conclusion = Text(
+            "Node 2 broke its promise and accepted red. Node 3 relied on that promise, so blue was chosen too."
+        )
     else:
         script.caption = Text("Node 1 retries, and interrupts node 3 in the same way. This could go on forever.")
         script.do(f"timeout:1,delay:{blue}")

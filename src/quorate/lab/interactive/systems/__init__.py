@@ -12,5 +12,7 @@ from quorate.lab.interactive.systems.floodset import FLOODSET
 from quorate.lab.interactive.systems.single_decree_paxos import PAXOS
 from quorate.lab.interactive.systems.two_phase_commit import TWO_PHASE_COMMIT
 
-PROTOCOLS: Final[Mapping[str, LabProtocol]] = MappingProxyType({protocol.name: protocol for protocol in (PAXOS, FLOODSET, TWO_PHASE_COMMIT, CRDT)})
+PROTOCOLS: Final[Mapping[str, LabProtocol]] = MappingProxyType(
+    {protocol.name: protocol for protocol in (PAXOS, FLOODSET, TWO_PHASE_COMMIT, CRDT)}
+)
 """The protocols by name, in the order of the page's menu."""

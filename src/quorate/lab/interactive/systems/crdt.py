@@ -92,16 +92,24 @@ class ReplicatedSet(System):
         for peer in self.run.nodes:
             if peer != node:
                 self.run.send(node, peer, delta, f"Delta {'+' if delta.state.entries else '-'}{value}", "request")
-        return Text("Node {node} has the write on disk, so it responds to the client and broadcasts the delta.", node=node)
+        return Text(
+            "Node {node} has the write on disk, so it responds to the client and broadcasts the delta.", node=node
+        )
 
     def receive(self, node: int, sender: int, message: _Changes | bytes) -> Text:
         if isinstance(message, _Changes):
             return self._merge(node, sender, message)
         disk = self._disks[node]
         if message == disk.digest:
-            return Text("Node {node} has the same hash as node {sender}, so there is nothing to repair.", node=node, sender=sender)
+            return Text(
+                "Node {node} has the same hash as node {sender}, so there is nothing to repair.",
+                node=node,
+                sender=sender,
+            )
         self.run.send(node, sender, disk, f"State {_format_elements(disk.state)}", "response")
-        return Text("Node {node} has a different hash, so it sends its state to node {sender}.", node=node, sender=sender)
+        return Text(
+            "Node {node} has a different hash, so it sends its state to node {sender}.", node=node, sender=sender
+        )
 
     def _merge(self, node: int, sender: int, changes: _Changes) -> Text:
         process = self.processes[node]
@@ -122,7 +130,10 @@ class ReplicatedSet(System):
         if changes.state.entries.keys() - after.entries.keys():
             return Text("Node {node} skips an entry that it knows to be removed, and now has {elements}.", **words)
         if before.entries.keys() - after.entries.keys():
-            return Text("Node {node} removes an entry that node {sender} has seen but no longer has, leaving {elements}.", **words)
+            return Text(
+                "Node {node} removes an entry that node {sender} has seen but no longer has, leaving {elements}.",
+                **words,
+            )
         return Text("Node {node} merges the updates from node {sender}, and now has {elements}.", **words)
 
     def _on_merge_durable(self, node: int, saved: _Changes) -> Text:
@@ -138,7 +149,11 @@ class ReplicatedSet(System):
         self.processes[node].deadline_ms = self._next_deadline_ms(node)
         peer = next(self._peers[node])
         self.run.send(node, peer, self._disks[node].digest, "Hash", "heartbeat")
-        return Text("Node {node} starts anti-entropy: it sends node {peer} a hash of its state, to find missed updates.", node=node, peer=peer)
+        return Text(
+            "Node {node} starts anti-entropy: it sends node {peer} a hash of its state, to find missed updates.",
+            node=node,
+            peer=peer,
+        )
 
     def _next_deadline_ms(self, node: int) -> int:
         return self.run.clock_ms(node) + self.run.random.randint(*ANTI_ENTROPY_INTERVAL_MS)

@@ -51,7 +51,11 @@ class SynchronousRounds(System):
         lost = [envelope.id for envelope in self.run.in_flight.values() if envelope.sender == node]
         for message_id in lost:
             del self.run.in_flight[message_id]
-        return Text("Node {node} crashes during its broadcast, so its remaining messages never arrive.", node=node) if lost else None
+        return (
+            Text("Node {node} crashes during its broadcast, so its remaining messages never arrive.", node=node)
+            if lost
+            else None
+        )
 
     def write(self, node: int | None, value: str) -> Text:
         if self.round > 0:
@@ -61,7 +65,11 @@ class SynchronousRounds(System):
         node = node or min(self.processes)
         self.processes[node] = FloodSet(value, self.rounds)
         self._start_round()
-        return Text("Node {node} gets the input {value}, and round 1 begins: every node broadcasts its input.", node=node, value=value)
+        return Text(
+            "Node {node} gets the input {value}, and round 1 begins: every node broadcasts its input.",
+            node=node,
+            value=value,
+        )
 
     def _start_round(self) -> None:
         self.round += 1
@@ -75,15 +83,23 @@ class SynchronousRounds(System):
 
     def receive(self, node: int, sender: int, message: _Broadcast) -> Text:
         if node not in self.processes:
-            return Text("Node {node} ignores the message, because a node cannot rejoin FloodSet after a crash.", node=node)
+            return Text(
+                "Node {node} ignores the message, because a node cannot rejoin FloodSet after a crash.", node=node
+            )
         if self.processes[node].decision is not None:
             return Text("The message comes too late, because node {node} has already decided.", node=node)
         new = message.values - self._known(node)
         self._inboxes[node].append(message.values)
         if message.round < self.round:
-            return Text("Node {node} gets a late message of round {round}, which the synchronous model rules out.", node=node, round=message.round)
+            return Text(
+                "Node {node} gets a late message of round {round}, which the synchronous model rules out.",
+                node=node,
+                round=message.round,
+            )
         if new:
-            return Text("Node {node} learns {values} from node {sender}.", node=node, values=_format_set(new), sender=sender)
+            return Text(
+                "Node {node} learns {values} from node {sender}.", node=node, values=_format_set(new), sender=sender
+            )
         return Text("Node {node} already has all values that node {sender} sent.", node=node, sender=sender)
 
     def deadline_ms(self, node: int) -> int | None:
@@ -99,7 +115,10 @@ class SynchronousRounds(System):
         if self.round == self.rounds:
             return self._finish()
         self._start_round()
-        return Text("Round {round} begins: every node broadcasts all values it has seen, in case another missed one.", round=self.round)
+        return Text(
+            "Round {round} begins: every node broadcasts all values it has seen, in case another missed one.",
+            round=self.round,
+        )
 
     def _finish(self) -> Text:
         self._round_end_ms = None
@@ -110,7 +129,10 @@ class SynchronousRounds(System):
             raise Violation("agreement", ", ".join(f"node {node} decided {each}" for node, each in decisions.items()))
         decision = min(decisions.values())
         self.run.on_committed(decision)
-        return Text("The last round ends, and each remaining node decides the smallest value it has seen: {value}.", value=decision)
+        return Text(
+            "The last round ends, and each remaining node decides the smallest value it has seen: {value}.",
+            value=decision,
+        )
 
     def _known(self, node: int) -> frozenset[str]:
         return self.processes[node].seen.union(*self._inboxes[node])

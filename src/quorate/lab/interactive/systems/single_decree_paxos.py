@@ -121,7 +121,11 @@ class SingleDecreePaxos(System):
         node = node or min(idle or self.processes)
         process = self.processes[node]
         if process.learner.chosen is not None:
-            return Text("Node {node} refuses the write, because {value} is chosen and single-decree Paxos decides only once.", node=node, value=process.learner.chosen.decode())
+            return Text(
+                "Node {node} refuses the write, because {value} is chosen and single-decree Paxos decides only once.",
+                node=node,
+                value=process.learner.chosen.decode(),
+            )
         if process.wanted:
             return Text("Node {node} refuses the write, because it is already proposing a value.", node=node)
         process.wanted = value
@@ -137,7 +141,9 @@ class SingleDecreePaxos(System):
         effects = proposer.tick(self.run.clock_ms(node))
         if proposer.phase is Phase.PREPARE:
             return self._start_ballot(node, effects)
-        return Text("Proposer {node} has not heard from a majority in time, and backs off before it retries.", node=node)
+        return Text(
+            "Proposer {node} has not heard from a majority in time, and backs off before it retries.", node=node
+        )
 
     def _start_ballot(self, node: int, effects: Effects) -> Text:
         def on_durable() -> Text:
@@ -150,16 +156,27 @@ class SingleDecreePaxos(System):
         process.has_report = False
         process.unsent.append([*effects.messages])
         self.run.persist(node, on_durable)
-        return Text("Proposer {node} wants {value}, and writes the new ballot {ballot} to disk so that it never reuses it.", node=node, value=process.wanted, ballot=ballot)
+        return Text(
+            "Proposer {node} wants {value}, and writes the new ballot {ballot} to disk so that it never reuses it.",
+            node=node,
+            value=process.wanted,
+            ballot=ballot,
+        )
 
     def _on_response(self, node: int, sender: int, message: ToProposer) -> Text:
         process = self.processes[node]
         proposer, phase = process.proposer, process.proposer.phase
         effects = proposer.receive(sender, message, self.run.clock_ms(node))
         if isinstance(message, Rejected) and proposer.phase is not phase:
-            return Text("Proposer {node} hears of the higher ballot {ballot}, and backs off for a random time.", node=node, ballot=_format_ballot(message.promised))
+            return Text(
+                "Proposer {node} hears of the higher ballot {ballot}, and backs off for a random time.",
+                node=node,
+                ballot=_format_ballot(message.promised),
+            )
         if isinstance(message, Rejected) or message.ballot != proposer.ballot or phase is not Phase.PREPARE:
-            return Text("Proposer {node} has moved on, and no longer needs “{label}”.", node=node, label=_label(message))
+            return Text(
+                "Proposer {node} has moved on, and no longer needs “{label}”.", node=node, label=_label(message)
+            )
         process.has_report |= message.accepted is not None
         if not effects.messages:
             return Text("Proposer {node} counts the promise, but has no majority yet.", node=node)
@@ -171,7 +188,12 @@ class SingleDecreePaxos(System):
             reason = Text("it ignores the reported values")
         else:
             reason = Text("that is the latest reported value")
-        sentence = Text("Proposer {node} has a majority of promises, and proposes {value} because {reason}.", node=node, value=request.value.decode(), reason=reason)
+        sentence = Text(
+            "Proposer {node} has a majority of promises, and proposes {value} because {reason}.",
+            node=node,
+            value=request.value.decode(),
+            reason=reason,
+        )
         return self._send_after_writes(node, effects.messages, sentence)
 
     # --- acceptor and learner ----------------------------------------------------------------
@@ -210,7 +232,12 @@ class SingleDecreePaxos(System):
         self.run.note(node, "commit", f"{value} is chosen")
         if value == process.wanted:
             self.run.on_committed(value)
-        return Text("Node {node} learns that {value} is chosen, because a majority accepted it in ballot {ballot}.", node=node, value=value, ballot=_format_ballot(message.ballot))
+        return Text(
+            "Node {node} learns that {value} is chosen, because a majority accepted it in ballot {ballot}.",
+            node=node,
+            value=value,
+            ballot=_format_ballot(message.ballot),
+        )
 
     # --- output ------------------------------------------------------------------------------
 
@@ -262,13 +289,25 @@ def _explain_response(node: int, request: ToAcceptor, promised: Ballot, effects:
         case Rejected():
             return Text("Acceptor {node} rejects ballot {ballot}, because it has promised {promised}.", **words)
         case Promise(accepted=Proposal(value=value)):
-            return Text("Acceptor {node} promises to reject ballots below {ballot}, and reports that it accepted {value}.", value=value.decode(), **words)
+            return Text(
+                "Acceptor {node} promises to reject ballots below {ballot}, and reports that it accepted {value}.",
+                value=value.decode(),
+                **words,
+            )
         case Promise():
             return Text("Acceptor {node} promises to reject ballots below {ballot}.", **words)
         case Accepted(value=value) if request.ballot < promised:
-            return Text("Acceptor {node} accepts {value} in ballot {ballot}, although it has promised {promised}.", value=value.decode(), **words)
+            return Text(
+                "Acceptor {node} accepts {value} in ballot {ballot}, although it has promised {promised}.",
+                value=value.decode(),
+                **words,
+            )
         case Accepted(value=value):
-            return Text("Acceptor {node} accepts {value}, because it has promised no ballot above {ballot}.", value=value.decode(), **words)
+            return Text(
+                "Acceptor {node} accepts {value}, because it has promised no ballot above {ballot}.",
+                value=value.decode(),
+                **words,
+            )
     return Text("Acceptor {node} does not respond to ballot {ballot}.", **words)
 
 
@@ -300,7 +339,9 @@ PAXOS: Final = LabProtocol(
     SingleDecreePaxos,
     (ADOPT_VALUE, KEEP_PROMISE),
     {
-        "agreement": Text("Two majorities have accepted different values. Both values are chosen, so the nodes can disagree forever."),
+        "agreement": Text(
+            "Two majorities have accepted different values. Both values are chosen, so the nodes can disagree forever."
+        ),
         "validity": Text("The result is not a value that a client proposed and a majority accepted."),
     },
 )

@@ -43,7 +43,9 @@ MAX_OPEN_TRANSACTIONS: Final = 8
 """Bounds the messages in flight, because every participant asks every node about each blocked transaction."""
 
 AWAIT_DECISION: Final = Rule(
-    "await-decision", Text("A participant only prepares its part, and waits for the decision before it commits."), "two-phase-commit"
+    "await-decision",
+    Text("A participant only prepares its part, and waits for the decision before it commits."),
+    "two-phase-commit",
 )
 BLOCK_IN_DOUBT: Final = Rule(
     "block-in-doubt", Text("A participant that has voted yes does not abort on a timeout."), "coordinator-crash"
@@ -150,7 +152,9 @@ class TwoPhaseCommit(System):
             sentence = _explain_coordinator(message, effects, number in machine.unfinished, words)
         else:
             sentence = _explain_participant(message, effects, words)
-        return sentence or Text("“{label}” changes nothing at node {node}.", node=node, label=self._describe(message)[0])
+        return sentence or Text(
+            "“{label}” changes nothing at node {node}.", node=node, label=self._describe(message)[0]
+        )
 
     def deadline_ms(self, node: int) -> int | None:
         return self.machines[node].deadline_ms()
@@ -185,7 +189,9 @@ class TwoPhaseCommit(System):
         sentences = [self._append(node, record) for record in effects.records]
         self._send(node, effects.messages_after_persist)
         self._step(node, Persisted(effects.ticket))
-        return sentences[-1] if sentences else Text("Node {node} sends the messages that waited for its disk.", node=node)
+        return (
+            sentences[-1] if sentences else Text("Node {node} sends the messages that waited for its disk.", node=node)
+        )
 
     def _append(self, node: int, record: AnyRecord) -> Text:
         self.logs[node].append(record)
@@ -259,7 +265,9 @@ def _messages(effects: Effects) -> list[AnyMessage]:
 def _explain_coordinator(message: AnyMessage, effects: Effects, is_open: bool, words: dict[str, object]) -> Text | None:
     match message, _messages(effects):
         case _, [*_, Outcome(committed=True)]:
-            return Text("All participants have voted yes, so the coordinator logs the decision to commit {value}.", **words)
+            return Text(
+                "All participants have voted yes, so the coordinator logs the decision to commit {value}.", **words
+            )
         case _, [*_, Outcome()]:
             return Text("Node {sender} has voted no, so the coordinator aborts {value}.", **words)
         case _, [Decision(committed=True)]:
@@ -269,7 +277,9 @@ def _explain_coordinator(message: AnyMessage, effects: Effects, is_open: bool, w
         case Acknowledgement(), _ if effects.records:
             return Text("All participants have acknowledged {value}, so the coordinator can forget it.", **words)
         case Acknowledgement() | Vote(yes=True), _ if is_open:
-            return Text("The coordinator has the response of node {sender}, but needs one from every participant.", **words)
+            return Text(
+                "The coordinator has the response of node {sender}, but needs one from every participant.", **words
+            )
         case Inquiry(), _:
             return Text("The coordinator cannot respond, because it is still collecting votes on {value}.", **words)
     return None
@@ -286,7 +296,9 @@ def _explain_participant(message: AnyMessage, effects: Effects, words: dict[str,
         case _, _, [Vote()]:
             return Text("Node {node} votes yes on {value}, and logs nothing new.", **words)
         case Inquiry(), [Resolved(committed=False)], _:
-            return Text("Node {node} has no yes vote on {value} in its log, so it aborts and tells node {sender}.", **words)
+            return Text(
+                "Node {node} has no yes vote on {value} in its log, so it aborts and tells node {sender}.", **words
+            )
         case _, [Resolved(committed=True)], _:
             return Text("Node {node} learns the decision, commits {value} and releases its locks.", **words)
         case _, [Resolved()], _:
