@@ -16,7 +16,7 @@ from quorate.lab.textbook.two_phase_commit.messages import Decision
 def run(broken: bool) -> Outcome:
     script = Script("two-phase-commit", 3, [BLOCK_IN_DOUBT.name] if broken else [])
     script.begin(Text("In phase one, both participants lock their data and vote yes."))
-    script.do("write:1:order")
+    script.do("write:1:apple")
     script.settle(until=lambda: isinstance(script.run.sent[-1].message, Decision))
 
     script.caption = Text("The coordinator dies, and its decision reaches no participant.")

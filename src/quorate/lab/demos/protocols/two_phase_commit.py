@@ -19,7 +19,7 @@ def run(broken: bool) -> Outcome:
     assert isinstance(shop, TwoPhaseCommit)
 
     script.begin(Text("Node 2 holds the apples, and node 3 holds Ann's $20. She orders an apple for $30."))
-    script.do("write:1:apple=30")
+    script.do("write:1:apple=30,step:3,deliver:4")  # A yes vote that arrived last would get a second abort.
     script.settle()
     script.caption = Text("Ann orders an apple for $10, which she can afford.")
     script.do("write:1:apple=10")
