@@ -30,10 +30,12 @@ DEMO_NAMES: Final = (
     "zab",
     "two-phase-commit",
     "coordinator-crash",
+    "sagas",
     "state-machines",
     "failure-detection",
     "floodset",
     "leases",
+    "sharding",
     "crdts",
     "choosing",
 )

@@ -13,16 +13,14 @@ import json
 from typing import Final
 
 from quorate import crdt
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import KV
 from quorate.lab.comparison.objects import call_eventual, objects_service, router_of
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import scripted_cluster
+from quorate.lab.player.text import Text
 from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.protocol.messages import Call, ObjectName
 
 ISOLATED_NODE: Final = 2
-BOB_NODE: Final = 2
 
 
 class WaitingList(EventualObject):
@@ -41,31 +39,33 @@ class WaitingList(EventualObject):
 def run(broken: bool) -> Outcome:
     waiting_list = _join_waiting_list()
     with scripted_cluster() as cluster:
-        ann, bob = cluster.client("ann", node=0), cluster.client("bob", node=BOB_NODE)
+        ann, bob = cluster.client("ann", node=0), cluster.client("bob", node=ISOLATED_NODE)
         cluster.put(ann, "seat1", "free")
-        cluster.start_diagram()
+        cluster.start_diagram(Text("Ann books a seat on the majority side of a partition."))
 
         cluster.isolate(ISOLATED_NODE)
         ann_booked = cluster.put(ann, "seat1", "ann")
         cluster.wait(0.01)
+        cluster.trace.caption = Text("Bob can reach only the isolated node, which does not know of the booking.")
         seat = cluster.get(bob, "seat1", strong=not broken)
-        anomaly = check(cluster.history, KV).verdict is not Verdict.VALID
-        if anomaly:
-            cluster.note("bob", "violation", "stale read")
+        verdict = cluster.check_history("bob")
 
         bob_booked = cluster.put(bob, "seat2", "bob")
-        bob_side = "minority" if BOB_NODE == ISOLATED_NODE else "majority"
-        return Outcome(
-            cluster.events(),
-            f"On the majority side, Ann's write {'succeeded' if ann_booked else 'failed'}. On the {bob_side} side, "
-            f"Bob's read {'failed' if seat is None else f'returned {seat!r}'} and his write "
-            f"{'succeeded' if bob_booked else 'was not acknowledged'}. "
-            f"The history is {'not ' if anomaly else ''}linearizable. {waiting_list}",
-            anomaly,
+        results = {True: Text("succeeded"), False: Text("was not acknowledged")}
+        return cluster.trace.outcome(
+            Text(
+                "On the majority side, Ann's write {ann}. On the minority side, Bob's read {read} and his write"
+                " {bob}. The history is {verdict}. {waiting_list}",
+                ann=results[ann_booked],
+                read=Text("failed") if seat is None else Text("returned {value!r}", value=seat),
+                bob=results[bob_booked],
+                verdict=verdict,
+                waiting_list=waiting_list,
+            )
         )
 
 
-def _join_waiting_list() -> str:
+def _join_waiting_list() -> Text:
     """Write to an eventually consistent object on both sides of the partition, heal it, and describe the results."""
     with scripted_cluster(services=[objects_service(WaitingList)]) as cluster:
         testbed = cluster.testbed
@@ -73,13 +73,16 @@ def _join_waiting_list() -> str:
         def call(node: int, method: str, **arguments: str) -> str:
             request = Call(method, json.dumps(arguments).encode())
             response = call_eventual(router_of(testbed, node), ObjectName("waiting_list", "flight"), request)
-            return " and ".join(json.loads(testbed.run(testbed.cluster.machine(node), response).value))
+            return f"[{', '.join(json.loads(testbed.run(testbed.cluster.machine(node), response).value))}]"
 
         cluster.isolate(ISOLATED_NODE)
-        ann_sees, bob_sees = call(0, "join", name="Ann"), call(BOB_NODE, "join", name="Bob")
+        ann_sees, bob_sees = call(0, "join", name="Ann"), call(ISOLATED_NODE, "join", name="Bob")
         cluster.reconnect(ISOLATED_NODE)
-        testbed.wait_for(lambda: call(0, "read") == call(BOB_NODE, "read"))
-        return (
-            f"An eventually consistent waiting list accepted both of them: Ann's node listed {ann_sees}, and Bob's "
-            f"listed {bob_sees}. After healing, both list {call(0, 'read')}."
+        testbed.wait_for(lambda: call(0, "read") == call(ISOLATED_NODE, "read"))
+        return Text(
+            "An eventually consistent waiting list accepted both of them: Ann's node listed {ann}, and "
+            "Bob's listed {bob}. After healing, both list {merged}.",
+            ann=ann_sees,
+            bob=bob_sees,
+            merged=call(0, "read"),
         )

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.lab.checking.linearizability import Verdict, check
-from quorate.lab.checking.models import KV
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import scripted_cluster
+from quorate.lab.player.text import Text
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE
 
@@ -22,22 +21,25 @@ def run(broken: bool) -> Outcome:
     with scripted_cluster() as cluster:
         ann, bob = cluster.client("ann", node=0), cluster.client("bob", node=2)
         cluster.put(ann, "price", "10")
-        cluster.start_diagram()
+        cluster.start_diagram(Text("Ann changes the price from 10 to 20."))
 
         cluster.simulation.network.link(node_host(0), node_host(2)).delay_s = (SLOW_LINK_S, SLOW_LINK_S)
-        cluster.note(FAULTS_PLACE, "fault", f"messages from node-0 to node-2 take {SLOW_LINK_S * 1000:.0f} ms")
+        delay_ms = round(SLOW_LINK_S * 1000)
+        explanation = Text("The link from node-0 to node-2 slows down to {time} ms.", time=delay_ms)
+        cluster.trace.explain(FAULTS_PLACE, "fault", f"messages from node-0 to node-2 take {delay_ms} ms", explanation)
         cluster.put(ann, "price", "20")
         cluster.wait(0.01)
+        cluster.trace.caption = Text("Ann's write has completed. Bob now reads from the node that lags behind.")
         price = cluster.get(bob, "price", strong=not broken)
 
-        anomaly = check(cluster.history, KV).verdict is not Verdict.VALID
-        if anomaly:
-            cluster.note("bob", "violation", "stale read")
+        verdict = cluster.check_history("bob")
         cluster.wait(0.1)
-        return Outcome(
-            cluster.events(),
-            f"Ann's write of 20 was acknowledged before Bob's read began. Bob read {price} after "
-            f"{cluster.last_latency_ms:.0f} ms. "
-            f"The checker finds that the history is {'not ' if anomaly else ''}linearizable.",
-            anomaly,
+        return cluster.trace.outcome(
+            Text(
+                "Ann's write of 20 was acknowledged before Bob's read began. Bob read {price} after {time:.0f} "
+                "ms. The checker finds that the history is {verdict}.",
+                price=price,
+                time=cluster.last_latency_ms,
+                verdict=verdict,
+            )
         )

@@ -13,6 +13,7 @@ from unittest.mock import patch
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import ScriptedCluster, Traffic, scripted_cluster
+from quorate.lab.player.text import Text
 
 PARTITION_S: Final = 3.0
 """How long the old leader remains isolated after the failover."""
@@ -21,11 +22,12 @@ PARTITION_S: Final = 3.0
 def run(broken: bool) -> Outcome:
     without_pre_vote = patch.object(RaftReplica, "_begin_election", RaftReplica._campaign)
     with scripted_cluster() as cluster, without_pre_vote if broken else nullcontext():
-        cluster.start_diagram()
+        cluster.start_diagram(Text("Heartbeats tell the followers that their leader is alive."))
         cluster.shown = Traffic.HEARTBEATS
         cluster.wait(0.09)
         cluster.shown = Traffic.ELECTIONS
 
+        cluster.trace.caption = Text("The followers cannot tell an isolated leader from a dead one.")
         cluster.isolate(0)
         isolated_s = cluster.simulation.now_s
         while cluster.testbed.cluster.leader() in (None, 0):
@@ -37,22 +39,32 @@ def run(broken: bool) -> Outcome:
         cluster.shown = Traffic.NONE  # Omit the isolated node's repeated attempts to reach the others.
         cluster.wait(PARTITION_S)
         term, isolated_term = _term(cluster, leader), _term(cluster, 0)
+        cluster.trace.caption = Text("The old leader returns in term {term}.", term=isolated_term)
         cluster.reconnect(0)
         cluster.shown = Traffic.ELECTIONS
         while _term(cluster, 0) != _term(cluster, leader):
             cluster.wait(0.01)
 
-        anomaly = cluster.testbed.leader_term(leader) != term
-        if anomaly:
-            cluster.note(f"node-{leader}", "violation", "a healthy leader was deposed")
+        name, effect = f"node-{leader}", Text("rejoined as a follower")
+        if cluster.testbed.leader_term(leader) != term:
+            effect = Text("forced the healthy {node} to step down", node=name)
+            explanation = Text(
+                "Without pre-vote, the isolated node kept raising its term. That term has now deposed a healthy"
+                " leader, so writes stop until the next election."
+            )
+            cluster.trace.explain(name, "violation", "a healthy leader was deposed", explanation)
         cluster.shown = Traffic.NONE
         cluster.wait(0.02)  # Let the messages in flight arrive.
-        effect = f"forced the healthy node-{leader} to step down" if anomaly else "rejoined as a follower"
-        return Outcome(
-            cluster.events(),
-            f"After {failover_ms:.0f} ms, node-{leader} took over in term {term}. "
-            f"The old leader returned in term {isolated_term} and {effect}.",
-            anomaly,
+        return cluster.trace.outcome(
+            Text(
+                "After {time:.0f} ms, {node} took over in term {term}. The old leader returned in term "
+                "{isolated_term} and {effect}.",
+                time=failover_ms,
+                node=name,
+                term=term,
+                isolated_term=isolated_term,
+                effect=effect,
+            )
         )
 
 

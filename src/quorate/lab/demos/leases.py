@@ -15,6 +15,9 @@ from unittest.mock import patch
 from quorate.client.async_client import AsyncClient
 from quorate.lab.demos.api import Outcome
 from quorate.lab.demos.support.cluster import ScriptedCluster, scripted_cluster
+from quorate.lab.demos.support.narration import MessageText, NarratedTrace
+from quorate.lab.player.frames import StateView
+from quorate.lab.player.text import Text
 from quorate.services.etcd.store import commands
 
 TTL_S: Final = 2.0
@@ -36,61 +39,111 @@ class Storage:
         return True
 
 
+class ReportWriters:
+    """Clients that update a report under a lock. The trace shows their calls, and the three nodes as one place."""
+
+    def __init__(self, cluster: ScriptedCluster, storage: Storage) -> None:
+        self.trace = NarratedTrace(lambda: cluster.simulation.now_s, self._observe)
+        self.tokens: dict[str, int] = {}
+        self.holder = ""
+        self.paused = ""
+        self._cluster, self._storage = cluster, storage
+
+    async def update(self, name: str) -> bool:
+        """Acquire the lock and write to the storage. Return whether the storage accepted the write."""
+        trace = self.trace
+        async with AsyncClient(self._cluster.testbed.cluster.client_addresses()[0], random=Random(name)) as client:
+            lock = client.lock("report", ttl=TTL_S)
+            request = trace.post(name, "quorate", MessageText(Text("acquire, TTL {ttl:g} s", ttl=TTL_S)))
+            trace.deliver(request, Text("The lock is taken, so the request waits.") if self.holder else None)
+            token = await lock.acquire()
+            assert lock.held
+            self.holder = name
+            reason = Text("Each holder gets a higher fencing token than the one before.")
+            grant = trace.post(
+                "quorate", name, MessageText(Text("granted, token {token}", token=token), "response", reason)
+            )
+            self.tokens[name] = token
+            trace.deliver(grant)
+
+            await asyncio.sleep(0.1)  # A pause at this point comes after the check and before the write.
+            accepted = self._write(name, token)
+        self.holder = ""  # Closing the client has released the lock.
+        return accepted
+
+    def _write(self, name: str, token: int) -> bool:
+        trace, storage = self.trace, self._storage
+        request = trace.post(name, "storage", MessageText(Text("write, token {token}", token=token)))
+        accepted = storage.write(name, token)
+        response = MessageText(Text("ok"), "response")
+        if not accepted:
+            effect = Text("It has seen a higher token, so the sender has lost the lock.")
+            label = Text("rejected: {token} < {highest}", token=token, highest=storage.highest_token)
+            response = MessageText(label, "rejection")
+        elif storage.checks_tokens:
+            effect = Text("It has seen no higher token, so it stores the data.")
+        else:
+            effect = Text("It stores the data without checking the token.")
+        trace.deliver(request, effect)
+        trace.deliver(trace.post("storage", name, response))
+        return accepted
+
+    def _observe(self) -> dict[str, StateView]:
+        storage = self._storage
+        lock = Text("held by {name}", name=self.holder) if self.holder else Text("lock is free")
+        data = Text("data of {name}", name=storage.value) if storage.value else Text("no data")
+        highest = f"token {storage.highest_token}" if storage.checks_tokens and storage.value else ""
+        states = {
+            "quorate": StateView(Text("lock service"), detail=lock),
+            "storage": StateView(term=highest, detail=data),
+        }
+        for name in ("ann", "bob"):
+            role = Text("paused") if name == self.paused else Text("client")
+            states[name] = StateView(role, f"token {self.tokens[name]}" if name in self.tokens else "")
+        return states
+
+
 def run(broken: bool) -> Outcome:
     storage = Storage(checks_tokens=not broken)
     expire = commands.expire
 
     def note_expiry(lease_id: int, epoch: int) -> bytes:
-        cluster.note("quorate", "note", "lease expires")
+        writers.holder = ""
+        trace.explain("quorate", "note", "lease expires", Text("Ann has not renewed her lease, so it expires."))
         return expire(lease_id, epoch)
 
     with scripted_cluster() as cluster, patch.object(commands, "expire", note_expiry):
-        # The diagram shows the three nodes as one column, and its arrows are calls and their results.
-        simulation, tokens = cluster.simulation, dict[str, int]()
+        writers = ReportWriters(cluster, storage)
+        simulation, trace = cluster.simulation, writers.trace
         ann, bob = (cluster.client(name, node=0).machine for name in ("ann", "bob"))
 
-        anns_task = simulation.start(ann, _update_report(cluster, "ann", storage, tokens))
-        simulation.step_while(lambda: "ann" not in tokens)
-        cluster.note("ann", "note", f"pauses for {PAUSE_S:g} s")
+        trace.caption = Text("Ann and Bob use a lock to take turns at writing a report.")
+        anns_task = simulation.start(ann, writers.update("ann"))
+        simulation.step_while(lambda: "ann" not in writers.tokens)
+        writers.paused = "ann"
+        explanation = Text("Just before her write, Ann's process pauses for {time:g} s.", time=PAUSE_S)
+        trace.explain("ann", "note", f"pauses for {PAUSE_S:g} s", explanation)
         ann.pause()
 
         def resume() -> None:
-            cluster.note("ann", "note", "resumes")
+            writers.paused = ""
+            trace.explain("ann", "note", "resumes", Text("Ann resumes, and believes that she still holds the lock."))
             ann.resume()
 
         simulation.after(PAUSE_S, resume)
-        simulation.run(bob, _update_report(cluster, "bob", storage, tokens))
+        simulation.run(bob, writers.update("bob"))
         simulation.step_while(lambda: not anns_task.done())
 
-        anomaly = storage.value != "bob"
-        if anomaly:
-            cluster.note("storage", "violation", "Bob's data is lost")
-        return Outcome(
-            cluster.events(),
-            f"Ann held the lock with token {tokens['ann']} and paused. Bob acquired it with token {tokens['bob']}. "
-            f"The storage {'accepted' if anns_task.result() else 'rejected'} Ann's late write, "
-            f"and holds {storage.value.title()}'s data.",
-            anomaly,
+        if storage.value != "bob":
+            explanation = Text("Ann has overwritten Bob's data, although she had already lost the lock to him.")
+            trace.explain("storage", "violation", "Bob's data is lost", explanation)
+        return trace.outcome(
+            Text(
+                "Ann held the lock with token {ann} and paused. Bob acquired it with token {bob}. The storage "
+                "{result}, and holds {owner}'s data.",
+                ann=writers.tokens["ann"],
+                bob=writers.tokens["bob"],
+                result=Text("accepted Ann's late write") if anns_task.result() else Text("rejected Ann's late write"),
+                owner=storage.value.title(),
+            )
         )
-
-
-async def _update_report(cluster: ScriptedCluster, name: str, storage: Storage, tokens: dict[str, int]) -> bool:
-    """Acquire the lock and write to the storage. Return whether the storage accepted the write."""
-
-    def message(sender: str, receiver: str, text: str) -> None:
-        now_s = cluster.simulation.now_s
-        cluster.trace.receive(receiver, now_s, cluster.trace.send(sender, now_s, receiver, text))
-
-    async with AsyncClient(cluster.testbed.cluster.client_addresses()[0], random=Random(name)) as client:
-        lock = client.lock("report", ttl=TTL_S)
-        message(name, "quorate", f"acquire, TTL {TTL_S:g} s")
-        token = await lock.acquire()
-        message("quorate", name, f"granted, token {token}")
-        assert lock.held
-        tokens[name] = token
-
-        await asyncio.sleep(0.1)  # A pause at this point comes after the check and before the write.
-        message(name, "storage", f"write, token {token}")
-        accepted = storage.write(name, token)
-        message("storage", name, "ok" if accepted else f"rejected: {token} < {storage.highest_token}")
-        return accepted

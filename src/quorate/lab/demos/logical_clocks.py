@@ -13,8 +13,11 @@ from typing import Final
 
 from quorate.crdt.clocks import CausalOrder, LamportClock, LamportStamp
 from quorate.lab.demos.api import Outcome
+from quorate.lab.demos.support.narration import MessageText, NarratedTrace
+from quorate.lab.player.frames import StateView
+from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace, TraceEvent
+from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 
 CLOCK_OFFSETS_MS: Final = MappingProxyType({"node-0": 0, "node-1": -300, "node-2": 0})
 DELAY_S: Final = 0.01
@@ -26,15 +29,15 @@ class Write:
 
     value: str
     stamp: LamportStamp
-    event: TraceEvent
 
 
 class LastWriterWins:
     """Replicas of one value, each of which keeps the write with the highest timestamp."""
 
     def __init__(self, use_wall_clocks: bool) -> None:
-        self.simulation, self.trace = Simulation(), Trace()
-        self.writes: list[Write] = []
+        self.simulation = Simulation()
+        self.trace = NarratedTrace(lambda: self.simulation.now_s, self._observe)
+        self.writes: dict[Write, TraceEvent] = {}
         self.stored: dict[str, Write] = {}
         self._use_wall_clocks = use_wall_clocks
         self._clocks = {node: LamportClock(node) for node in CLOCK_OFFSETS_MS}
@@ -44,45 +47,65 @@ class LastWriterWins:
         stamp = self._clocks[node].tick()
         if self._use_wall_clocks:
             stamp = LamportStamp(round(now_s * 1000) + CLOCK_OFFSETS_MS[node], node)
-        text = f"{value} @ {stamp.time}{' ms' if self._use_wall_clocks else ''}"
-        write = Write(value, stamp, self.trace.note(node, now_s, "note", f"writes {text}"))
-        self.writes.append(write)
-        self._store(node, write)
+        write = Write(value, stamp)
+        text = self._label(write)
+        explanation = Text(
+            "{node} writes {value!r} with timestamp {time} from its {clock} clock. {effect}",
+            node=node,
+            value=value,
+            time=stamp.time,
+            clock=Text("wall") if self._use_wall_clocks else Text("Lamport"),
+            effect=self._store(node, write),
+        )
+        self.writes[write] = self.trace.explain(node, "note", f"writes {text}", explanation)
         for peer in CLOCK_OFFSETS_MS:
             if peer != node:
-                message = self.trace.send(node, now_s, peer, text)
+                message = self.trace.post(node, peer, MessageText(text))
                 self.simulation.after(DELAY_S, self._receive, peer, write, message, self._clocks[node].tick())
 
     def _receive(self, node: str, write: Write, message: int, sent: LamportStamp) -> None:
-        self.trace.receive(node, self.simulation.now_s, message)
         self._clocks[node].receive(sent)
-        self._store(node, write)
+        self.trace.deliver(message, self._store(node, write))
 
-    def _store(self, node: str, write: Write) -> None:
-        if node not in self.stored or write.stamp > self.stored[node].stamp:
-            self.stored[node] = write
+    def _store(self, node: str, write: Write) -> Text:
+        if node in self.stored and write.stamp < self.stored[node].stamp:
+            return Text("Its stored value has a higher timestamp, so it discards this one.")
+        self.stored[node] = write
+        return Text("It has seen no higher timestamp, so it stores the value.")
+
+    def _label(self, write: Write) -> str:
+        return f"{write.value} @ {write.stamp.time}{' ms' if self._use_wall_clocks else ''}"
+
+    def _observe(self) -> dict[str, StateView]:
+        return {node: StateView(detail=self._label(write)) for node, write in self.stored.items()}
 
 
 def run(broken: bool) -> Outcome:
     replicas = LastWriterWins(use_wall_clocks=broken)
     simulation, trace = replicas.simulation, replicas.trace
-    trace.note(FAULTS_PLACE, 0.0, "fault", f"the wall clock of node-1 is off by {CLOCK_OFFSETS_MS['node-1']} ms")
+    trace.caption = Text("Each replica keeps the write with the highest timestamp.")
+    offset_ms = CLOCK_OFFSETS_MS["node-1"]
+    explanation = Text("The wall clock of node-1 is {time} ms behind.", time=-offset_ms)
+    trace.explain(FAULTS_PLACE, "fault", f"the wall clock of node-1 is off by {offset_ms} ms", explanation)
     simulation.at(1.0, replicas.write, "node-0", "draft")
     simulation.at(1.1, replicas.write, "node-1", "final")
     simulation.run_until(1.2)
     for node in CLOCK_OFFSETS_MS:
-        trace.note(node, simulation.now_s, "note", f"keeps {replicas.stored[node].value}")
+        value = replicas.stored[node].value
+        trace.explain(node, "note", f"keeps {value}", Text("{node} ends with {value!r}.", node=node, value=value))
 
-    draft, final = replicas.writes
+    draft, final = events = replicas.writes
+    assert trace.order(events[draft], events[final]) is CausalOrder.BEFORE
     winner = replicas.stored["node-1"]
-    anomaly = any(trace.order(winner.event, write.event) is CausalOrder.BEFORE for write in replicas.writes)
-    if anomaly:
-        trace.note("node-1", simulation.now_s, "violation", "the later edit is lost")
-    return Outcome(
-        trace.events,
-        f"By the vector clocks, the draft happened {trace.order(draft.event, final.event).value} the final text. "
-        f"Their {'wall-clock' if broken else 'Lamport'} timestamps are {draft.stamp.time} and {final.stamp.time}, "
-        f"so the replicas keep {winner.value!r}.",
-        anomaly,
-        show_clocks=True,
+    if any(trace.order(events[winner], event) is CausalOrder.BEFORE for event in events.values()):
+        explanation = Text("The final text is lost, because a slow clock ordered it before the draft that it replaced.")
+        trace.explain("node-1", "violation", "the later edit is lost", explanation)
+    conclusion = Text(
+        "By the vector clocks, the draft happened before the final text. Their {clock} timestamps are "
+        "{draft} and {final}, so the replicas keep {value!r}.",
+        clock=Text("wall-clock") if broken else Text("Lamport"),
+        draft=draft.stamp.time,
+        final=final.stamp.time,
+        value=winner.value,
     )
+    return trace.outcome(conclusion, show_clocks=True)

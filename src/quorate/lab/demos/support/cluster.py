@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -18,6 +18,8 @@ from quorate.consensus.api.replica import Message, Role
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.lab.checking.history import Operation
+from quorate.lab.checking.linearizability import Verdict, check
+from quorate.lab.checking.models import KV
 from quorate.lab.comparison.profiles import VARIANTS, NetworkProfile
 from quorate.lab.comparison.testbed import (
     BenchmarkConfig,
@@ -27,12 +29,16 @@ from quorate.lab.comparison.testbed import (
     range_request,
     running_testbed,
 )
+from quorate.lab.demos.support.narration import MessageText, NarratedTrace
+from quorate.lab.player.frames import EntryState, EntryView, StateView
+from quorate.lab.player.text import Text
 from quorate.lab.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.machine import Machine
 from quorate.lab.simulation.runtime.network import Address
 from quorate.lab.simulation.tracing.labels import describe_http2, split_frames
-from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace, TraceEvent
+from quorate.lab.simulation.tracing.recording import ROLE_VIEWS
+from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, Trace
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.net.wire.etcd.etcd_pb2 import RangeResponse
@@ -49,7 +55,7 @@ NETWORK: Final = NetworkProfile(
     same_site_s=(0.001, 0.001),
 )
 REQUEST_TIMEOUT_S: Final = 1.0
-_RESPONSE: Final = "response"
+_RESPONSE: Final = MessageText("response")
 """The label of a response until the client has decoded it."""
 
 
@@ -77,40 +83,63 @@ class ScriptedCluster:
     def __init__(self, testbed: ClusterTestbed) -> None:
         self.testbed = testbed
         self.simulation = testbed.simulation
-        self.trace = Trace()
+        self.trace = NarratedTrace(lambda: self.simulation.now_s, self._observe)
         self.history: list[Operation] = []
         """The clients' operations, for the linearizability checker."""
         self.last_latency_ms = 0.0
         """The duration of the most recent request."""
         self.shown = Traffic.ENTRIES | Traffic.READS
         """The messages between nodes that are currently traced."""
-        self._start_s = self.simulation.now_s
         self._decode = frame_decoder(PROTOCOLS.values()).decode
-        self._request_label = ""
-        self._response_labels: dict[int | None, str] = {}
+        self._request: MessageText | None = None
+        self._latest_write: tuple[str, str] | None = None
+        self._writes: dict[int, tuple[str, str]] = {}
+        """The key and value of each client write, by log index."""
+        self._clients: dict[str, int] = {}
+        """The node of each client, by name."""
         self._match_indexes: dict[str, int] = {}
-        self._roles: dict[int, str] = {}
+        self._roles: dict[int, tuple[Role, int]] = {}
         self.simulation.network.describe = self._describe
         self.simulation.trace = Trace()
 
     # --- diagram ---------------------------------------------------------------------------------------
 
-    def start_diagram(self) -> None:
+    def start_diagram(self, caption: Text) -> None:
         """Let the setup settle, then start the diagram at time 0."""
         self.wait(0.5)
-        self._start_s = self.simulation.now_s
+        self.trace.start_s, self.trace.caption = self.simulation.now_s, caption
         self.simulation.trace = self.trace
-        self.note("node-0", "role", self._roles[0])
+        self._note_role(0)
 
-    def note(self, place: str, kind: str, text: str) -> None:
-        self.trace.note(place, self.simulation.now_s, kind, text)
+    def check_history(self, reader: str) -> Text:
+        """Run the linearizability checker, record a violation at `reader` if it fails, and return its verdict."""
+        if check(self.history, KV).verdict is Verdict.VALID:
+            return Text("linearizable")
+        explanation = Text(
+            "The read returned an old value, although a newer write had completed before the read began. No"
+            " order of the operations explains that, so the history is not linearizable."
+        )
+        self.trace.explain(reader, "violation", "stale read", explanation)
+        return Text("not linearizable")
 
-    def events(self) -> list[TraceEvent]:
-        """Return the events of the diagram."""
-        return [
-            replace(e, time_s=e.time_s - self._start_s, text=self._response_labels.get(e.message, e.text))
-            for e in self.trace.events
-        ]
+    def _observe(self) -> dict[str, StateView]:
+        clients = dict.fromkeys(self._clients, StateView(Text("client")))
+        return clients | {f"node-{node}": self._view(node) for node in NODES}
+
+    def _view(self, node: int) -> StateView:
+        """Return a node's role, the clients' entries in its log, and the latest committed one."""
+        group = self.testbed.cluster.group(node)
+        assert group is not None
+        status, log, detail = group.replica.status(), [], ""
+        for index, (key, value) in self._writes.items():
+            state: EntryState = "durable" if index <= status.durable_index else "volatile"
+            if index <= status.commit_index:
+                state, detail = "committed", f"{key} = {value}"
+            if index <= status.last_index:
+                log.append(EntryView(index, value, state))
+        role, term = self._roles[node]
+        view = ROLE_VIEWS[role.value]
+        return StateView(view.role, Text("term {term}", term=term), detail, log, view.emphasis)
 
     # --- time and faults -------------------------------------------------------------------------------
 
@@ -121,13 +150,17 @@ class ScriptedCluster:
 
     def isolate(self, node: int) -> None:
         """Cut all links between `node` and the other nodes. Its clients can still reach it."""
-        self.note(FAULTS_PLACE, "fault", f"node-{node} is cut off from the other nodes")
+        name = f"node-{node}"
+        self.trace.isolated = (name, *(client for client, own in self._clients.items() if own == node))
+        explanation = Text("A partition cuts {node} off from the other nodes.", node=name)
+        self.trace.explain(FAULTS_PLACE, "fault", f"{name} is cut off from the other nodes", explanation)
         for link in _links_of(node):
             self.simulation.network.cut(*link)
 
     def reconnect(self, node: int) -> None:
         """Undo `isolate`. The messages that were sent in the meantime are lost."""
-        self.note(FAULTS_PLACE, "fault", f"node-{node} is reconnected")
+        self.trace.isolated = ()
+        self.trace.explain(FAULTS_PLACE, "fault", f"node-{node} is reconnected", Text("The partition heals."))
         for link in _links_of(node):
             self.simulation.network.reset(*link)
         for link in _links_of(node):
@@ -137,15 +170,21 @@ class ScriptedCluster:
 
     def client(self, name: str, node: int) -> ScriptedClient:
         machine = self.testbed.boot_client(node)
-        machine.name = name
+        machine.name, self._clients[name] = name, node
         return ScriptedClient(machine, self.simulation.run(machine, connect(node)))
 
     def put(self, client: ScriptedClient, key: str, value: str) -> bool:
         """Write a key, and return whether the write was acknowledged."""
         start_s = self.simulation.now_s
-        ok = self._call(client, f"write {key} = {value}", put_request(key.encode(), value.encode())) is not None
+        self._latest_write = key, value
+        text = MessageText(
+            Text("write {key} = {value}", key=key, value=value),
+            received=Text("A write needs the leader and a majority of the nodes."),
+        )
+        ok = self._call(client, text, put_request(key.encode(), value.encode())) is not None
         if ok:
-            self._label_response(client, "ok")
+            reason = Text("A majority has stored the entry, so it is committed.")
+            self._label_response(client, MessageText(Text("ok"), "response", reason))
         end_s = self.simulation.now_s if ok else None
         # After an unknown outcome, the checker requires a new process name.
         process = client.machine.name if ok else f"{client.machine.name} {len(self.history)}"
@@ -155,30 +194,41 @@ class ScriptedCluster:
     def get(self, client: ScriptedClient, key: str, *, strong: bool = True) -> str | None:
         """Read an existing key, or return `None` if the read fails. etcd calls an eventual read "serializable"."""
         start_s = self.simulation.now_s
-        label = f"{'strong' if strong else 'eventual'} read of {key}"
-        response = self._call(client, label, range_request(key.encode(), serializable=not strong))
+        if strong:
+            label = Text("strong read of {key}", key=key)
+            plan = Text("Its copy may be stale, so it must ask the leader first.")
+            reason = Text("It has applied the log up to the read index, so the value is current.")
+        else:
+            label = Text("eventual read of {key}", key=key)
+            plan = Text("This read needs no other node.")
+            reason = Text("The value comes from its own copy, which may be stale.")
+        response = self._call(
+            client, MessageText(label, received=plan), range_request(key.encode(), serializable=not strong)
+        )
         if response is None:
             return None
         value = RangeResponse.FromString(response).kvs[0].value.decode()
-        self._label_response(client, f"{key} = {value}")
+        self._label_response(client, MessageText(f"{key} = {value}", "response", reason))
         name, end_s = client.machine.name, self.simulation.now_s
         self.history.append(Operation(name, "get", key, None, value, start_s, end_s, len(self.history) + 1))
         return value
 
-    def _call(self, client: ScriptedClient, label: str, request: tuple[str, bytes]) -> bytes | None:
-        self._request_label, start_s = label, self.simulation.now_s
+    def _call(self, client: ScriptedClient, text: MessageText, request: tuple[str, bytes]) -> bytes | None:
+        self._request, start_s = text, self.simulation.now_s
         try:
             return self.simulation.run(client.machine, client.channel.unary(*request, REQUEST_TIMEOUT_S))
         except GrpcError as error:
-            self.note(client.machine.name, "note", f"fails: {error.code.name}")
+            name, code = client.machine.name, error.code.name
+            explanation = Text("The request of {client} fails with {code}.", client=name, code=code)
+            self.trace.explain(name, "note", f"fails: {code}", explanation)
             return None
         finally:
             self.last_latency_ms = (self.simulation.now_s - start_s) * 1000
 
-    def _label_response(self, client: ScriptedClient, label: str) -> None:
+    def _label_response(self, client: ScriptedClient, text: MessageText) -> None:
         for event in self.trace.events:
-            if event.place == client.machine.name and event.text == _RESPONSE:
-                self._response_labels.setdefault(event.message, label)
+            if event.place == client.machine.name and self.trace.message_texts.get(event.message) is _RESPONSE:
+                self.trace.message_texts[event.message] = text
 
     # --- tracing ---------------------------------------------------------------------------------------
 
@@ -186,49 +236,84 @@ class ScriptedCluster:
         """Return the label of the data that is being sent, or "" to omit it from the trace."""
         self._note_role_changes()
         if PEER_PORT not in (source[1], target[1]):
-            if not self._request_label or "DATA" not in describe_http2(data):
+            if self._request is None or "DATA" not in describe_http2(data):
                 return ""
-            return _RESPONSE if source[0] in map(node_host, NODES) else self._request_label
+            return self.trace.label_next(_RESPONSE if source[0] in map(node_host, NODES) else self._request)
         messages: list[Message] = []
         for body in split_frames(data):
             with suppress(msgspec.MsgspecError):  # Handshakes and connection heartbeats are not consensus messages.
                 messages += [message for group, message in self._decode(body) if group == SERVICE_GROUP]
         labels = [self._label(source[0], message) for message in messages]
-        return ", ".join(label for kind, label in labels if kind & self.shown)
+        texts = [text for kind, text in labels if kind & self.shown]
+        assert len(texts) <= 1, "the player explains one message at a time"
+        return self.trace.label_next(texts[0]) if texts else ""
 
-    def _label(self, sender: str, message: Message) -> tuple[Traffic, str]:
+    def _label(self, sender: str, message: Message) -> tuple[Traffic, MessageText]:
         match message:
             case raft.AppendEntries(entries=()):
-                return Traffic.HEARTBEATS, f"heartbeat, term {message.term}"
+                label = Text("heartbeat, term {term}", term=message.term)
+                effect = Text("It restarts its election timer.")
+                return Traffic.HEARTBEATS, MessageText(label, "heartbeat", received=effect)
             case raft.AppendEntries():
-                return Traffic.ENTRIES, f"append entry {message.entries[-1].index}"
+                index = message.entries[-1].index
+                if self._latest_write is not None:
+                    self._writes.setdefault(index, self._latest_write)
+                effect = Text("It must write the entry to its disk before it responds.")
+                return Traffic.ENTRIES, MessageText(Text("append entry {index}", index=index), received=effect)
             case raft.AppendEntriesResponse() if message.match_index > self._match_indexes.get(sender, 0):
                 self._match_indexes[sender] = message.match_index
-                return Traffic.ENTRIES, f"stored entry {message.match_index}"
-            case raft.AppendEntriesRejection():
-                return Traffic.ELECTIONS, f"my term is {message.term}"
-            case raft.RequestVote():
-                return Traffic.ELECTIONS, f"{'pre-vote' if message.pre_vote else 'vote'} for term {message.term}?"
-            case raft.RequestVoteResponse():
-                return Traffic.ELECTIONS, "yes" if message.granted else "no"
+                return Traffic.ENTRIES, MessageText(Text("stored entry {index}", index=message.match_index), "response")
             case raft.ReadIndexRequest():
-                return Traffic.READS, "read index?"
+                effect = Text("It first confirms with a majority that it is still the leader, which is not shown.")
+                return Traffic.READS, MessageText(Text("read index?"), received=effect)
             case raft.ReadIndexResponse():
-                return Traffic.READS, f"read index is {message.index}"
+                reason = Text("No completed write has a higher index.")
+                return Traffic.READS, MessageText(
+                    Text("read index is {index}", index=message.index), "response", reason
+                )
+            case raft.AppendEntriesRejection() | raft.RequestVote() | raft.RequestVoteResponse():
+                return Traffic.ELECTIONS, _election_text(message)
             case _:
-                return Traffic.NONE, ""
+                return Traffic.NONE, MessageText("")
 
     def _note_role_changes(self) -> None:
         for node in NODES:
             group = self.testbed.cluster.group(node)
             assert group is not None
             view = group.leadership
-            role = f"{view.role.value}, term {view.term}"
             if view.role is Role.CANDIDATE and group.replica.status().protocol_state["state"] == "pre-candidate":
                 continue  # Its pre-vote requests already show this, and it repeats them until it gets an answer.
-            if self._roles.get(node) != role and self.simulation.trace is self.trace:
-                self.note(f"node-{node}", "role", role)
-            self._roles[node] = role
+            previous, self._roles[node] = self._roles.get(node), (view.role, view.term)
+            if previous != self._roles[node] and self.simulation.trace is self.trace:
+                self._note_role(node, previous)
+
+    def _note_role(self, node: int, previous: tuple[Role, int] | None = None) -> None:
+        name, (role, term) = f"node-{node}", self._roles[node]
+        if role is Role.LEADER:
+            text = Text("{node} leads in term {term}, because a majority has voted for it.", node=name, term=term)
+        elif role is Role.CANDIDATE:
+            text = Text("{node} hears from no leader, so it starts an election for term {term}.", node=name, term=term)
+        elif previous == (Role.LEADER, term):
+            text = Text("{node} has not heard from a majority for too long, so it steps down.", node=name)
+        else:
+            text = Text("{node} learns of term {term}, and becomes a follower in that term.", node=name, term=term)
+        self.trace.explain(name, "role", f"{role.value}, term {term}", text)
+
+
+def _election_text(message: raft.RaftMessage) -> MessageText:
+    match message:
+        case raft.RequestVote(pre_vote=True):
+            reason = Text("It asks whether it could win before it raises its term.")
+            return MessageText(Text("pre-vote for term {term}?", term=message.term), sent=reason)
+        case raft.RequestVote():
+            return MessageText(Text("vote for term {term}?", term=message.term))
+        case raft.RequestVoteResponse(granted=True):
+            return MessageText(Text("yes"), "response")
+        case raft.RequestVoteResponse():
+            return MessageText(Text("no"), "rejection")
+        case _:
+            reason = Text("It rejects a leader whose term is lower than its own.")
+            return MessageText(Text("my term is {term}", term=message.term), "rejection", reason)
 
 
 def _links_of(node: int) -> list[tuple[str, str]]:
