@@ -35,6 +35,7 @@ extra_css:
   - style.css
 
 hooks:
+  - scripts/docs/players.py
   - scripts/docs/reference.py
   - scripts/docs/source_pages.py
 

@@ -110,7 +110,9 @@ def test_text_matches_golden_file(run: Callable[[], list[TraceEvent]], request: 
 def test_html_matches_golden_file(run: Callable[[], list[TraceEvent]], request: pytest.FixtureRequest) -> None:
     events = run()
     violation = events[-1] if events[-1].kind == "violation" else None
-    assert_matches_golden(GOLDEN_DIR / f"{run.__name__}.html", render_html(events, REPORT, violation), request)
+    page = render_html(events, REPORT, violation)
+    without_player = re.sub(r"<style>/\*.*</script>\n", "", page, flags=re.DOTALL)
+    assert_matches_golden(GOLDEN_DIR / f"{run.__name__}.html", without_player, request)
 
 
 # --- text rendering ------------------------------------------------------------------------------------
@@ -284,7 +286,8 @@ def test_html_escapes_hostile_text() -> None:
     assert text.replace("\n", "").isprintable()
     page = ElementTree.fromstring(text)
     expected = "html head meta title style body h1 h2 dl dt dd code p div table thead tbody tr th td a"
-    expected += " svg defs marker path text line g circle rect"
+    expected += " svg defs marker path text line g circle rect script"
+    assert len([*page.iter(f"{HTML}script")]) == text.count("<script") == 2, "only the recording and the player"
     assert {element.tag.split("}")[1] for element in page.iter()} <= set(expected.split())
     attributes = {name for element in page.iter() for name in element.attrib}
     assert not {name for name in attributes if name.startswith("on") or name in ("src", "style")}
@@ -297,7 +300,7 @@ def test_html_is_self_contained() -> None:
     text = render_html(two_votes_under_a_partition(), REPORT, None)
     links = re.findall(r"https?://[^\"]*", text)
     assert set(links) <= {"http://www.w3.org/1999/xhtml", "http://www.w3.org/2000/svg"}
-    assert not re.search(r"@import|<script|<link|<img|url\((?!#)", text)
+    assert not re.search(r"@import| src=|<link|<img|url\((?!#)", text)
 
 
 @pytest.mark.parametrize("place", ["history", "faults"])

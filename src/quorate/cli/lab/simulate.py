@@ -285,7 +285,7 @@ class CountRange(click.ParamType[range]):
     "--diagram",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Write an HTML diagram of the end of a single run.",
+    help="Write the end of a single run as one HTML file, with a player and a diagram.",
 )
 @click.option(
     "--shrink/--no-shrink", default=None, help="Minimize a failing run.  [default: shrink, except with --plan]"

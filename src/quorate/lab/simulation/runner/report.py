@@ -42,7 +42,7 @@ class RecordingOptions:
     trace_path: Path | None = None
     """Where to write the events as JSON lines."""
     html_path: Path | None = None
-    """Where to write the diagram as HTML."""
+    """Where to write the HTML page with the player and the diagram."""
     ascii_only: bool = False
 
 
@@ -97,7 +97,7 @@ def _write_trace(
 def _write_html(file: Path, options: RecordingOptions, summary: Summary, trace: Trace, focus_event: TraceEvent) -> None:
     header = RunSummary(options.plan.seed, summary.check, summary.text, options.command)
     violation = focus_event if summary.check else None
-    page = render_html(relevant(trace, focus_event, MAX_HTML_DIAGRAM_EVENTS), header, violation)
+    page = render_html(relevant(trace, focus_event, MAX_HTML_DIAGRAM_EVENTS), header, violation, trace.events)
     file.write_text(page, encoding="utf-8")
 
 

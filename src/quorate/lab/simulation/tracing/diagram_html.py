@@ -1,18 +1,27 @@
-"""Renders a space-time diagram as a self-contained HTML page with inline SVG and no scripts.
+"""Renders a simulated run as one self-contained HTML page, with a player, a space-time diagram and a table of events.
 
 The page is also valid XML, so that any XML parser can read it, and all text from the trace is escaped.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from quorate.crdt.clocks import CausalOrder
+from quorate.lab.player.frames import Recording
+from quorate.lab.player.page import render_player
+from quorate.lab.player.text import Text
 from quorate.lab.simulation.tracing.diagram import DiagramLayout, lay_out
 from quorate.lab.simulation.tracing.diagram_svg import COLORS, SvgDiagram, escape
+from quorate.lab.simulation.tracing.recording import frames_of, places_of, view_violation
 from quorate.lab.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
+
+MAX_PLAYER_PLACES: Final = 12
+"""The player starts late enough in the run that it has at most this many nodes and clients to draw."""
 
 PAGE_HEAD: Final = """<!DOCTYPE html>
 <html xmlns="http://www.w3.org/1999/xhtml" lang="en">
@@ -24,15 +33,17 @@ PAGE_HEAD: Final = """<!DOCTYPE html>
 :root { color-scheme: light dark; }
 COLORS
 body { background: var(--paper); color: var(--ink); font: 14px/1.45 system-ui, sans-serif; margin: 24px; }
-h1 { font-size: 20px; margin: 0 0 12px; color: var(--bad); }
-h2 { font-size: 16px; margin: 24px 0 8px; }
-dl { display: grid; grid-template-columns: max-content 1fr; gap: 4px 16px; margin: 0 0 12px; }
+h1 { font-size: 20px; margin: 0 0 12px; }
+h1.failed { color: var(--bad); }
+.quorate-recording { max-width: 960px; }
+body > h2 { font-size: 16px; margin: 24px 0 8px; }
+body > dl { display: grid; grid-template-columns: max-content 1fr; gap: 4px 16px; margin: 0 0 12px; }
 dt { color: var(--dim); }
 dd { margin: 0; overflow-wrap: anywhere; }
 code { font: 13px ui-monospace, monospace; }
-.legend { color: var(--dim); margin: 0 0 12px; max-width: 110ch; }
+body > .legend { color: var(--dim); margin: 0 0 12px; max-width: 110ch; }
 .wide { overflow-x: auto; }
-svg { display: block; }
+.wide svg { display: block; }
 table { border-collapse: collapse; font-size: 12px; font-variant-numeric: tabular-nums; }
 th, td { text-align: left; vertical-align: top; padding: 2px 12px 2px 0; border-bottom: 1px solid var(--rule); }
 td { overflow-wrap: anywhere; min-width: 3ch; max-width: 60ch; }
@@ -46,10 +57,12 @@ a { color: inherit; }
 <body>"""
 
 LEGEND: Final = (
-    '<p class="legend">An arrow leads from the send of a message to its receive, and squares are other events. A band '
-    "across all columns is an injected fault. The ring marks the violation. Events in strong colors are in its causal "
-    "past, and pale events cannot have influenced it. Hover over an event or an arrow to see its clocks and its full "
-    "text.</p>"
+    "An arrow leads from the send of a message to its receive, and squares are other events. A band across all "
+    "columns is an injected fault. Hover over an event or an arrow to see its clocks and its full text."
+)
+VIOLATION_LEGEND: Final = (
+    " The ring marks the violation. Events in strong colors are in its causal past, and pale events cannot have "
+    "influenced it."
 )
 
 
@@ -65,18 +78,26 @@ class RunSummary:
     """Shell command that reproduces the run."""
 
 
-def render_html(events: Iterable[TraceEvent], summary: RunSummary, violation: TraceEvent | None) -> str:
-    """Return the HTML page. If there is a violation, events outside its causal past are dimmed."""
-    page = _Page(lay_out(events), violation)
-    title = f"Violation: {summary.check}" if summary.check else f"Run of seed {summary.seed}"
+def render_html(
+    events: Iterable[TraceEvent], summary: RunSummary, violation: TraceEvent | None, history: Iterable[TraceEvent] = ()
+) -> str:
+    """Return the HTML page for `events`, which are a selection from `history`.
+
+    If there is a violation, the player ends with it, and the diagram dims the events outside its causal past.
+    """
+    layout = lay_out(events)
+    page = _Page(layout, violation)
+    title = f"Violation: {summary.check}" if summary.check else f"Run of seed {summary.seed} passed"
     facts = [("seed", str(summary.seed)), ("check", summary.check), ("details", summary.text)]
     rows = "".join(f"<dt>{name}</dt><dd>{escape(value)}</dd>" for name, value in facts if value)
     return "\n".join(
         [
             PAGE_HEAD.replace("COLORS", COLORS).replace("TITLE", escape(title)),
-            f"<h1>{escape(title)}</h1>",
+            f'<h1 class="{"failed" if summary.check else "passed"}">{escape(title)}</h1>',
             f"<dl>{rows}<dt>reproduce with</dt><dd><code>{escape(summary.command)}</code></dd></dl>",
-            LEGEND,
+            render_player(_recording(layout.events, summary, violation, history)),
+            "<h2>Space-time diagram</h2>",
+            f'<p class="legend">{LEGEND}{"" if violation is None else VIOLATION_LEGEND}</p>',
             '<div class="wide">',
             *page.svg(),
             "</div>",
@@ -88,6 +109,21 @@ def render_html(events: Iterable[TraceEvent], summary: RunSummary, violation: Tr
             "",
         ]
     )
+
+
+def _recording(
+    events: Sequence[TraceEvent], summary: RunSummary, violation: TraceEvent | None, history: Iterable[TraceEvent]
+) -> Recording:
+    # Events after the violation only tell which of the messages in flight arrived.
+    end = sum(violation is None or event.number <= violation.number for event in events)
+    start = next(row for row in range(end + 1) if len(places_of(events[row:end])) <= MAX_PLAYER_PLACES)
+    places = places_of(events[start:end])
+    later = [event for event in events[end:] if places_of([event]) <= places]
+    frames = frames_of([*events[start:end], *later], history=history)[: end - start + 1]
+    if violation is not None:  # A violation that the final checks found has no event of its own.
+        frames[-1] = replace(frames[-1], violation=view_violation(f"{summary.check}: {summary.text}"))
+    conclusion = "" if summary.check else Text("The run has passed all checks.")
+    return Recording(Text("The last relevant events of seed {seed}", seed=summary.seed), frames, conclusion)
 
 
 class _Page:
@@ -112,20 +148,12 @@ class _Page:
 
     def svg(self) -> Iterator[str]:
         dimmed = frozenset(event.number for event in self._layout.events if self._relation(event) == "apart")
-        return SvgDiagram(self._layout, highlighted=self._highlighted, dimmed=dimmed).lines()
+        return SvgDiagram(self._layout, highlighted=self._highlighted, dimmed=dimmed).lines(scope=".wide")
 
     def table(self) -> Iterator[str]:
-        headers = (
-            "event",
-            "time s",
-            "place",
-            "kind",
-            "text",
-            "message",
-            "lamport",
-            "vector",
-            "relation to the violation",
-        )
+        headers = ["event", "time s", "place", "kind", "text", "message", "lamport", "vector"]
+        if self._orders:
+            headers.append("relation to the violation")
         yield f"<thead><tr>{''.join(f'<th>{header}</th>' for header in headers)}</tr></thead><tbody>"
         for row, event in enumerate(self._layout.events):
             message = ""
@@ -136,7 +164,8 @@ class _Page:
                 )
             cells = (
                 *(f"{event.time_s:.6f}", event.place, event.kind, event.text, message, str(event.lamport)),
-                *(str(event.vector), self._causal_order_text(event)),
+                str(event.vector),
+                *([self._causal_order_text(event)] if self._orders else []),
             )
             yield (
                 f'<tr id="row-{event.number}" class="{self._relation(event)}">'
@@ -146,5 +175,5 @@ class _Page:
         yield "</tbody>"
 
     def _causal_order_text(self, event: TraceEvent) -> str:
-        order = self._orders.get(event.number)
-        return "" if order is None else "the violation" if order is CausalOrder.EQUAL else order.value
+        order = self._orders[event.number]
+        return "the violation" if order is CausalOrder.EQUAL else order.value

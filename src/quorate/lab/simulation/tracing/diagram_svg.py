@@ -303,15 +303,19 @@ class SvgDiagram:
 
     # --- drawing -----------------------------------------------------------------------------
 
-    def lines(self) -> Iterator[str]:
-        """Yield the lines of the `<svg>` element. Later elements are drawn on top of earlier ones."""
+    def lines(self, scope: str = "") -> Iterator[str]:
+        """Yield the lines of the `<svg>` element. Later elements are drawn on top of earlier ones.
+
+        In HTML, an SVG's style applies to the whole page, so the selector `scope` confines it to an enclosing element.
+        """
+        style = textwrap.indent(STYLE.replace(", .", f", {scope} ."), f"{scope} ") if scope else STYLE
         captions = _wrap(printable(self._caption()), self._right - MARGIN_PX)
         height = round(self._bottom + HEADER_PX + 6 + len(captions) * LINE_PX + MARGIN_PX)
         yield (
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{self._width}" height="{height}" '
             f'viewBox="0 0 {self._width} {height}" role="img" aria-label="space-time diagram">'
         )
-        yield f"<style>\n{COLORS}\n{STYLE}\n</style>"
+        yield f"<style>\n{COLORS}\n{style}\n</style>"
         yield (
             '<defs><marker id="head" viewBox="0 0 10 10" refX="9" refY="5" markerWidth="7" markerHeight="7" '
             'orient="auto"><path class="head" d="M0,1 L10,5 L0,9 z"/></marker></defs>'
