@@ -101,6 +101,7 @@ class ScriptedCluster:
         self._roles: dict[int, tuple[Role, int]] = {}
         self.simulation.network.describe = self._describe
         self.simulation.trace = Trace()
+        self._note_role_changes()
 
     # --- diagram ---------------------------------------------------------------------------------------
 
@@ -131,8 +132,10 @@ class ScriptedCluster:
         group = self.testbed.cluster.group(node)
         assert group is not None
         status, log, detail = group.replica.status(), [], ""
+        # A node sends its acknowledgment just before it tells its replica that the write is durable.
+        durable_index = max(status.durable_index, self._match_indexes.get(node_host(node), 0))
         for index, (key, value) in self._writes.items():
-            state: EntryState = "durable" if index <= status.durable_index else "volatile"
+            state: EntryState = "durable" if index <= durable_index else "volatile"
             if index <= status.commit_index:
                 state, detail = "committed", f"{key} = {value}"
             if index <= status.last_index:
