@@ -556,6 +556,9 @@ class GroupInvariants:
         self._latest_elected_term = max(self._latest_elected_term, term)
         self.counts.elections += 1
         self.counts.elections_in_joint_configuration += view.configuration.is_joint
+        self._check_leader_completeness(view, term)
+
+    def _check_leader_completeness(self, view: NodeView, term: int) -> None:
         start = view.written.compacted.index
         for entry, commit_term in zip(self.committed[start:], self._commit_terms[start:], strict=True):
             if commit_term < term and not view.written.contains(entry):

@@ -1,0 +1,398 @@
+"""Drives the production replicas of Raft, Multi-Paxos or ZAB in a run, with a client and the simulator's checkers.
+
+The driver persists, sends and applies as a real node does. The modules `raft`, `multi_paxos` and `zab` extend it with
+each protocol's labels, sentences and safety rules.
+
+While all rules are on, every invariant is checked. Most of them fail in the step that breaks a rule, before any harm is
+visible. A run with a rule switched off therefore uses only `HarmInvariants`.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from types import MappingProxyType
+from typing import ClassVar, Final, NoReturn, TypeAlias
+
+from quorate.common.runtime.random_source import RandomSource
+from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry, TruncateFrom
+from quorate.consensus.api.replica import (
+    ConsensusProtocol,
+    Effects,
+    Event,
+    Message,
+    Persisted,
+    Propose,
+    Receive,
+    Replica,
+    ReplicaConfig,
+    Role,
+    Send,
+    Status,
+    Tick,
+)
+from quorate.lab.interactive.run import MAX_IN_FLIGHT, Rule, Run, System
+from quorate.lab.interactive.systems.replica_step import Command, ReplicaStep, label_entry
+from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
+from quorate.lab.player.text import Text
+from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView
+from quorate.lab.simulation.invariants.durable_log import LogModel
+from quorate.lab.simulation.invariants.registry import CLOCK_SLACK_S, create_checkers
+from quorate.lab.simulation.invariants.state_hash import StateHashChecker, checksum_of
+from quorate.lab.simulation.runtime.violation import Violation
+
+ReplicaFactory: TypeAlias = Callable[[ReplicaConfig, RecoveredState, RandomSource, int], Replica]
+
+MAX_MESSAGE_BYTES: Final = 1
+"""Each command travels alone, as large commands do. Figure 8 needs an old entry to arrive without the new no-op."""
+MAX_IN_FLIGHT_BYTES: Final = 128
+"""About 20 commands, so that a follower that catches up does not flood the picture."""
+COMMAND_DEADLINE_MS: Final = 30
+"""The state machine is one value, which a command replaces unless this much time has passed since its timestamp."""
+
+SYNCHRONOUS_REPLICATION: Final = Rule(
+    "synchronous-replication", Text("Acknowledge a write only after it is committed"), "replication"
+)
+DETERMINISTIC_COMMANDS: Final = Rule(
+    "deterministic-commands", Text("Commands read the time from the log, not from the node's clock"), "state-machines"
+)
+FAULT_MODEL: Final = Text(
+    "Safe under crashes, partitions, and lost, late or duplicated messages. It makes progress while a majority can "
+    "communicate."
+)
+EXPLANATIONS: Final[Mapping[str, Text]] = MappingProxyType(
+    {
+        "election safety": Text(
+            "Two nodes have won the same term. They can write different entries with the same index and term, which "
+            "followers cannot tell apart."
+        ),
+        "durable quorum": Text(
+            "An entry counts as committed, but a quorum does not hold it any more. A write that the client was told "
+            "is safe can disappear."
+        ),
+        "state machine safety": Text(
+            "Two nodes have committed different entries at the same index. Their clients now see histories that "
+            "contradict each other."
+        ),
+        "ready leader": Text(
+            "A new leader serves clients without an entry that an earlier leader committed, so that entry is lost."
+        ),
+        "acknowledged write": Text(
+            "The client was told that its write had succeeded, but the new leader does not have it. The write is lost."
+        ),
+        "state machine agreement": Text(
+            "Two nodes have applied the same log, but hold different values. Each compared the command's deadline "
+            "with its own clock, and only one was in time."
+        ),
+        "replica assertion": Text(
+            "A node has reached a state that is impossible while all rules are on. A real server would stop here to "
+            "protect its data."
+        ),
+    }
+)
+
+
+class HarmInvariants(GroupInvariants):
+    """The common invariants, without the two that fail before an entry has been lost or applied wrongly."""
+
+    def _check_entry(self, node: int, entry: Entry, prev_term: int) -> None:
+        pass
+
+    def _check_leader_completeness(self, view: NodeView, term: int) -> None:
+        pass
+
+
+@dataclass(slots=True)
+class Process:
+    """The memory of a node since its latest start."""
+
+    replica: Replica
+    status: Status
+    log: LogModel
+    """The log, including the records that are not durable yet."""
+    applied: list[Entry] = field(default_factory=list)
+    value: str = ""
+    """The state of the state machine."""
+
+    @property
+    def applied_values(self) -> list[str]:
+        return [label_entry(entry) for entry in self.applied if entry.payload]
+
+
+class ReplicatedLog(System):
+    """The replicas of one consensus group, and a client that can reach every running node."""
+
+    protocol: ClassVar[ConsensusProtocol]
+
+    def __init__(self, run: Run, build: ReplicaFactory | None = None) -> None:
+        """`build` replaces the protocol's replicas, for example with those of an exercise."""
+        super().__init__(run)
+        self.rules_off: Final = [rule for rule in run.protocol.rules if rule.name in run.rules_off]
+        self.processes: Final[dict[int, Process]] = {}
+        self.acknowledged_by: Final[dict[str, int]] = {}
+        """The node that acknowledged each value to the client."""
+        self._build = build or (self.unsafe_replica_factory() if self.rules_off else self.protocol.build)
+        self._disks = {node: LogModel(RecoveredState()) for node in run.nodes}
+        self._group_checker, self._rule_checker = (
+            (self.create_harm_checker(), None) if self.rules_off else create_checkers(self.protocol.name, run.nodes)
+        )
+        self._state_checker = StateHashChecker(_raise)
+        self._highest_applied_index = 0
+        self._pending_terms: dict[str, int] = {}
+        """The writes that the client retries at each new leader, with the term of the last attempt."""
+        self._acknowledged_early: list[Entry] = []
+
+    # --- the parts that depend on the protocol -----------------------------------------------
+
+    @abstractmethod
+    def unsafe_replica_factory(self) -> ReplicaFactory:
+        """Return the factory of replicas that ignore `rules_off`."""
+
+    def create_harm_checker(self) -> GroupInvariants:
+        return HarmInvariants(self.run.nodes, CLOCK_SLACK_S)
+
+    @abstractmethod
+    def describe_term(self, term: int) -> Text: ...
+
+    @abstractmethod
+    def describe_message(self, message: Message) -> tuple[Text | str, MessageKind]: ...
+
+    def describe_role(self, status: Status) -> Text:
+        if status.role is Role.CANDIDATE:
+            return Text("pre-candidate") if status.protocol_state["state"] == "pre-candidate" else Text("candidate")
+        return Text("leader") if status.role is Role.LEADER else Text("follower")
+
+    def describe_vote(self, hard_state: bytes | None) -> Text | str:
+        return ""
+
+    @abstractmethod
+    def explain_message(self, step: ReplicaStep, sender: int, message: Message) -> Text | None:
+        """Explain what a node did with a message, or return None if the message no longer mattered."""
+
+    def explain_timeout(self, step: ReplicaStep) -> Text:
+        """Explain the timeout of a node that is not the leader."""
+        return step.explain_pre_vote_start()
+
+    # --- events ------------------------------------------------------------------------------
+
+    def start(self, node: int) -> None:
+        voters = Configuration.make(1, dict.fromkeys(self.run.nodes, ""))
+        config = ReplicaConfig(
+            node, voters, max_message_bytes=MAX_MESSAGE_BYTES, max_in_flight_bytes=MAX_IN_FLIGHT_BYTES
+        )
+        recovered, now_ms = self._disks[node].recover(), self.run.clock_ms(node)
+        replica = self._build(config, recovered, self.run.random, now_ms)
+        self.processes[node] = Process(replica, replica.status(), LogModel(recovered))
+        self._group_checker.on_start(node, recovered, now_ms)
+
+    def crash(self, node: int) -> None:
+        """Keep the process until the restart, so that `view` can still mark the entries that it had committed."""
+        self.processes[node].log = self._disks[node]
+
+    def deadline_ms(self, node: int) -> int:
+        return self.processes[node].replica.deadline_ms()
+
+    def tick(self, node: int) -> Text:
+        step = self._step(node, Tick())
+        return step.explain_leader_timeout() if step.before.role is Role.LEADER else self.explain_timeout(step)
+
+    def receive(self, node: int, sender: int, message: Message) -> Text:
+        step = self._step(node, Receive(sender, message))
+        sentence = self.explain_message(step, sender, message)
+        if step.before.role is Role.LEADER and step.after.role is not Role.LEADER:
+            sentence = Text(
+                "Node {node} learns from node {sender} that its leadership is outdated, and steps down.",
+                node=node,
+                sender=sender,
+            )
+        elif sentence is None:
+            label = self.describe_message(message)[0]
+            sentence = Text(
+                "Node {node} has moved on, and no longer needs “{label}” from node {sender}.",
+                node=node,
+                label=label,
+                sender=sender,
+            )
+        return self._retry_writes(node, sentence)
+
+    def _on_durable(self, cause: Event, write: ReplicaStep) -> Text:
+        node, effects = write.node, write.effects
+        for record in effects.records:
+            self._disks[node].write(record)
+        self._send(node, effects.messages_after_persist, cause)
+        step = self._step(node, Persisted(effects.ticket))
+        if isinstance(cause, Propose) and SYNCHRONOUS_REPLICATION in self.rules_off:
+            value = Command.decode(cause.payload).value
+            self._acknowledged_early += write.saved
+            self._acknowledge(node, value)
+            return Text(
+                "Node {node} has {value} on its own disk, and acknowledges it without waiting for a copy.",
+                node=node,
+                value=value,
+            )
+        labels = (self.describe_message(send.message)[0] for send in effects.messages_after_persist)
+        return self._retry_writes(node, step.explain_disk_write(write.saved, next(labels, None)))
+
+    # --- the client --------------------------------------------------------------------------
+
+    def leader(self) -> int | None:
+        """Return the newest leader that accepts writes, if there is one."""
+        return max(
+            filter(self._is_ready, self.run.nodes), key=lambda node: self.processes[node].status.term, default=None
+        )
+
+    def _is_ready(self, node: int) -> bool:
+        return node not in self.run.crashed and self.processes[node].status.ready
+
+    def write(self, node: int | None, value: str) -> Text:
+        """Submit a write. The client retries it until it is acknowledged, unless the reader has chosen the node."""
+        if node is None:
+            self._pending_terms[value] = 0
+            if (node := self.leader()) is None:
+                return Text("No leader is ready, so the client will retry {value} until there is one.", value=value)
+        leader = self.processes[node].status.leader
+        if leader is None or not self._is_ready(leader):
+            return Text(
+                "Node {node} refuses {value}, because it knows no leader that is ready for writes.",
+                node=node,
+                value=value,
+            )
+        self._propose(leader, value)
+        if leader != node:
+            return Text(
+                "Node {node} redirects the client to its leader, node {leader}, which appends {value} to its log.",
+                node=node,
+                leader=leader,
+                value=value,
+            )
+        return Text(
+            "Node {node}, the leader, appends the client's write {value} to its log and starts to replicate it.",
+            node=node,
+            value=value,
+        )
+
+    def _propose(self, leader: int, value: str) -> None:
+        if value in self._pending_terms:
+            self._pending_terms[value] = self.processes[leader].status.term
+        self.run.note(leader, "note", f"client writes {value}")
+        step = self._step(leader, Propose(Command(value, self.run.clock_ms(leader)).encode()))
+        assert step.effects.rejected is None, step.effects.rejected
+
+    def _retry_writes(self, node: int, sentence: Text) -> Text:
+        """Resubmit the pending writes if `node` is a new leader, and add that to the step's sentence.
+
+        A ready leader has applied every earlier attempt that can ever be committed, so no write is applied twice.
+        """
+        status, retried = self.processes[node].status, []
+        for value, term in [*self._pending_terms.items()] if status.ready else ():
+            if term < status.term and len(self.run.in_flight) < MAX_IN_FLIGHT:
+                self._propose(node, value)
+                retried.append(value)
+        if not retried:
+            return sentence
+        return Text("{sentence} The client now retries {values} there.", sentence=sentence, values=", ".join(retried))
+
+    def _acknowledge(self, node: int, value: str) -> None:
+        self._pending_terms.pop(value, None)
+        self.acknowledged_by.setdefault(value, node)
+        self.run.note(node, "note", "OK to the client")
+        self.run.on_committed(value)
+
+    # --- the driver --------------------------------------------------------------------------
+
+    def _step(self, node: int, event: Event) -> ReplicaStep:
+        """Pass an event to a replica. The effects are checked last, so that the frame of a violation shows them."""
+        process, run = self.processes[node], self.run
+        try:
+            effects = process.replica.step(event, run.clock_ms(node))
+        except AssertionError as error:
+            if not self.rules_off:
+                raise
+            raise Violation("replica assertion", f"an assertion failed on node {node}: {error}") from error
+        before, process.status = process.status, process.replica.status()
+        saved = [record.entry for record in effects.records if isinstance(record, SaveEntry)]
+        step = ReplicaStep(node, before, process.status, effects, saved, self.describe_term(process.status.term))
+        if step.is_elected:
+            run.note(node, "role", f"leader, {step.term}")
+        for record in effects.records:
+            if isinstance(record, TruncateFrom):
+                old = process.log.entries[record.index]
+                is_kept = old.payload and any(entry.payload == old.payload for entry in saved)
+                run.note(node, "note", f"{'keeps' if is_kept else 'discards'} {label_entry(old)}")
+            process.log.write(record)
+        if effects.ticket:
+            run.persist(node, partial(self._on_durable, event, step))
+        for entry in effects.committed:
+            self._apply(node, entry)
+        self._send(node, effects.messages, event)
+        self._check(node, event, effects)
+        return step
+
+    def _send(self, node: int, sends: list[Send], cause: Event) -> None:
+        for send in sends:
+            label, kind = self.describe_message(send.message)
+            if (
+                kind == "response"
+                and isinstance(cause, Receive)
+                and self.describe_message(cause.message)[1] == "heartbeat"
+            ):
+                kind = "heartbeat"
+            self.run.send(node, send.to, send.message, label, kind)
+
+    def _apply(self, node: int, entry: Entry) -> None:
+        process = self.processes[node]
+        process.applied.append(entry)
+        if not entry.payload:
+            return
+        command = Command.decode(entry.payload)
+        time_ms = self.run.clock_ms(node) if DETERMINISTIC_COMMANDS in self.rules_off else command.timestamp_ms
+        is_in_time = time_ms < command.timestamp_ms + COMMAND_DEADLINE_MS
+        if is_in_time:
+            process.value = command.value
+        self.run.note(node, "commit", command.value if is_in_time else f"{command.value} is too late")
+        if entry.index > self._highest_applied_index and entry not in self._acknowledged_early:
+            self._highest_applied_index = entry.index
+            self._acknowledge(node, command.value)
+
+    def _check(self, node: int, event: Event, effects: Effects) -> None:
+        process = self.processes[node]
+        self._group_checker.on_step(node, event, effects, self.run.clock_ms(node), self.run.now_ms / 1000)
+        if self._rule_checker is not None:
+            self._rule_checker.on_step(node, event, effects, lambda: process.status)
+        if effects.committed:
+            self._state_checker.check_state(node, len(process.applied_values), checksum_of(process.value))
+        for entry in self._acknowledged_early if process.status.ready else ():
+            if entry.term < process.status.term and not process.log.contains(entry):
+                raise Violation("acknowledged write", f"node {node} leads without the write {label_entry(entry)}")
+
+    # --- the picture -------------------------------------------------------------------------
+
+    def view(self, node: int) -> StateView:
+        process = self.processes[node]
+        status, hard_state = process.status, process.log.state
+        log = [self._view_entry(node, entry) for _, entry in sorted(process.log.entries.items())]
+        term, detail = self.describe_term(self.protocol.term_of(hard_state)), self.describe_vote(hard_state)
+        if node in self.run.crashed:
+            return StateView("", term, detail, log)
+        if status.leader is not None and process.applied:
+            detail = Text("value: {value}", value=process.value) if process.value else Text("no value")
+        if status.role is Role.FOLLOWER:
+            return StateView(self.describe_role(status), term, detail, log)
+        return StateView(
+            self.describe_role(status), term, detail, log, "leader" if status.role is Role.LEADER else "candidate"
+        )
+
+    def _view_entry(self, node: int, entry: Entry) -> EntryView:
+        applied, term = self.processes[node].applied, self.protocol.describe_term(entry.term).split()[1]
+        state: EntryState = "durable" if self._disks[node].contains(entry) else "volatile"
+        if entry.index <= len(applied):
+            # Multi-Paxos applies a void entry as a no-op.
+            entry, state = applied[entry.index - 1], "committed"
+        return EntryView(entry.index, label_entry(entry), state, term)
+
+
+def _raise(violation: Violation) -> NoReturn:
+    raise violation
