@@ -27,6 +27,8 @@ DEMO_NAMES: Final = (
     "paxos",
     "duelling-proposers",
     "raft",
+    "split-vote",
+    "figure-8",
     "zab",
     "two-phase-commit",
     "coordinator-crash",

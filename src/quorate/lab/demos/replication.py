@@ -9,66 +9,54 @@ is on its own disk, as an asynchronously replicated database does.
 
 from __future__ import annotations
 
-from quorate.consensus import raft
-from quorate.consensus.api.records import Entry
-from quorate.consensus.api.replica import Message, NodeId, Propose
-from quorate.consensus.raft.messages import AppendEntries, AppendEntriesResponse
+from quorate.consensus.raft.messages import (
+    AppendEntriesResponse,
+    Commit,
+)
 from quorate.lab.demos.api import Outcome
-from quorate.lab.demos.support.replicas import ReplicaCluster
+from quorate.lab.demos.support.log_script import LogScript
+from quorate.lab.interactive.run import Envelope
+from quorate.lab.interactive.systems.replicated_log import (
+    SYNCHRONOUS_REPLICATION,
+)
+from quorate.lab.player.text import Text
 
-ORDER = "order 42"
+ORDER = "A"
+"""The value of a run's first write."""
 
 
 def run(broken: bool) -> Outcome:
-    copies: set[tuple[int, int]] = set()  # (term, index)
+    script = LogScript("raft", 3, SYNCHRONOUS_REPLICATION, broken)
+    script.elect(1)
+    script.settle()
 
-    def label(message: Message) -> str | None:
-        if isinstance(message, AppendEntries) and message.entries and message.entries[-1].payload:
-            copies.add((message.term, message.entries[-1].index))
-            return f"copy {message.entries[-1].payload.decode()}"
-        if isinstance(message, AppendEntriesResponse) and (message.term, message.match_index) in copies:
-            return "stored"
-        return None
+    script.begin(Text("Node 1 stores order A, and crashes before a follower has a copy."))
+    script.do("write")
+    script.settle(drop=lambda each: True)
+    script.do("crash:1")
 
-    cluster = ReplicaCluster(raft.PROTOCOL, 3, label)
-    acknowledged_by: list[NodeId] = []
+    script.caption = Text("Node 2 takes over. The client retries its order unless it has received an OK.")
+    script.elect(2)
+    script.settle()
 
-    def acknowledge(node: NodeId) -> None:
-        cluster.send(f"node-{node}", "client-1", "OK", lambda: acknowledged_by.append(node))
-
-    def write(leader: NodeId) -> None:
-        def on_request() -> None:
-            cluster.note(f"node-{leader}", f"stores {ORDER}")
-            cluster.step(leader, Propose(ORDER.encode()))
-            if broken:
-                acknowledge(leader)
-
-        def on_commit(node: NodeId, entry: Entry) -> None:
-            if node == leader and not broken:
-                acknowledge(leader)
-
-        cluster.on_apply = on_commit
-        cluster.send("client-1", f"node-{leader}", f"write {ORDER}", on_request)
-        cluster.run()
-
-    cluster.time_out(1)  # Node 1 is elected.
-    cluster.start_diagram()
-    cluster.is_lost = lambda sender, to, message: sender == 1
-    write(leader=1)
-    cluster.crash(1)
-    cluster.time_out(2)  # Node 2 is elected.
-    if not acknowledged_by:
-        cluster.note("client-1", "no response, so it retries")
-        write(leader=2)
-
-    orders = {node: ", ".join(cluster.commands(node)) or "no orders" for node in (2, 3)}
-    for node, text in orders.items():
-        cluster.note(f"node-{node}", f"has {text}")
-    is_lost = bool(acknowledged_by) and ORDER not in cluster.commands(2)
-    conclusion = f"Node {acknowledged_by[0]} acknowledged {ORDER}. After the failover, the leader has {orders[2]}.\n"
-    if is_lost:
-        cluster.note("node-2", f"{ORDER} is lost", "violation")
-        conclusion += "The only copy was on the node that crashed, so an acknowledged write was lost."
+    node = script.system.acknowledged_by[ORDER]
+    if script.applied(2) == ORDER:
+        conclusion = Text(
+            "Node {node} acknowledged order A. After the failover, the leader has order A.\n"
+            "Node 1 never acknowledged its only copy, so the client knew that it had to retry.",
+            node=node,
+        )
     else:
-        conclusion += "Node 1 never acknowledged its only copy, so the client knew that it had to retry."
-    return Outcome(cluster.trace.events, conclusion, is_lost)
+        conclusion = Text(
+            "Node {node} acknowledged order A. After the failover, the leader has no orders.\n"
+            "The only copy was on the node that crashed, so an acknowledged write was lost.",
+            node=node,
+        )
+    return script.outcome(conclusion, _is_about_order)
+
+
+def _is_about_order(envelope: Envelope) -> bool:
+    match envelope.message:
+        case AppendEntriesResponse(match_index=index) | Commit(commit_index=index):
+            return index == 3  # The retry follows the no-ops of both leaders.
+    return any(envelope.message.payloads())

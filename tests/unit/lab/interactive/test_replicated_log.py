@@ -1,0 +1,81 @@
+"""Tests the laboratory's driver and client on the production replicas of Raft, Multi-Paxos and ZAB."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from quorate.lab.demos.api import load_demo
+from quorate.lab.interactive.actions import STEP, Action
+from quorate.lab.interactive.run import Run
+from quorate.lab.interactive.systems import PROTOCOLS
+from quorate.lab.interactive.systems.replicated_log import ReplicatedLog
+
+
+def step_until(run: Run, condition: Callable[[], object]) -> None:
+    while not condition():
+        assert run.now_ms < 20_000, "the run makes no progress"
+        run.apply(STEP)
+        assert run.violation is None
+
+
+@pytest.fixture(params=["raft", "multi-paxos", "zab"])
+def log(request: pytest.FixtureRequest) -> ReplicatedLog:
+    system = Run(PROTOCOLS[request.param], 3, seed=1).system
+    assert isinstance(system, ReplicatedLog)
+    return system
+
+
+def elect(log: ReplicatedLog) -> int:
+    step_until(log.run, lambda: log.leader() and not log.run.in_flight)
+    leader = log.leader()
+    assert leader is not None
+    return leader
+
+
+def test_entry_is_volatile_then_durable_then_committed(log: ReplicatedLog) -> None:
+    leader = elect(log)
+    log.run.apply(Action("write"))
+    assert log.view(leader).log[-1].state == "volatile"
+    step_until(log.run, lambda: log.view(leader).log[-1].state == "durable")
+    assert not log.acknowledged_by
+    step_until(log.run, lambda: log.view(leader).log[-1].state == "committed")
+    assert log.acknowledged_by == {"A": leader}
+
+
+@pytest.mark.parametrize("copies_arrive", [False, True])
+def test_writes_around_a_leader_crash_are_applied_once(log: ReplicatedLog, copies_arrive: bool) -> None:
+    run, leader = log.run, elect(log)
+    run.apply(Action("write"))
+    for message_id in [] if copies_arrive else [*run.in_flight]:
+        run.apply(Action("drop", (message_id,)))
+    run.apply(Action("crash", (leader,)))
+    assert [entry.label for entry in log.view(leader).log] == ["no-op"]
+    run.apply(Action("write"))
+    run.apply(Action("restart", (leader,)))
+    step_until(run, lambda: run.now_ms > 5_000)
+    assert [process.applied_values for process in log.processes.values()] == [["A", "B"]] * 3
+    statistics = run.frame().statistics
+    assert statistics is not None and statistics.commits == 2
+
+
+def test_follower_redirects_a_write_only_if_it_has_a_leader(log: ReplicatedLog) -> None:
+    log.run.apply(Action("write", (1,)))
+    assert "refuses A" in str(log.run.sentence)
+    leader = elect(log)
+    log.run.apply(Action("write", (leader % 3 + 1,)))
+    step_until(log.run, lambda: log.acknowledged_by)
+    assert log.acknowledged_by == {"B": leader}
+
+
+@pytest.mark.parametrize("name", ["raft", "figure-8"])
+def test_broken_run_continues_until_the_committed_entry_is_overwritten(name: str) -> None:
+    entries = [node.state.log[1] for node in load_demo(name).run(True).frames[-1].nodes]
+    assert [entry.label for entry in entries] == ["x=1", "no-op", "no-op"]
+    assert entries[0].state == "committed"
+
+
+def test_broken_split_vote_ends_with_two_leaders_of_one_term() -> None:
+    states = [node.state for node in load_demo("split-vote").run(True).frames[-1].nodes]
+    assert [str(state.term) for state in states if state.emphasis == "leader"] == ["term 1", "term 1"]
