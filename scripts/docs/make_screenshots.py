@@ -6,7 +6,8 @@
 
 The script starts `quorate up` in a temporary directory and runs clients that use locks, elections, queues and keys. It
 then kills the leader and captures the console with Chromium. For `shop-partition`, it operates the shop example's CAP
-demonstration instead. It requires `pip install '.[dev]'` and scripts/install-peers.sh.
+demonstration instead, and for `laboratory` it records an animation of `quorate lab`.
+It requires `pip install '.[dev]'` and scripts/install-peers.sh.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import io
 import json
 import os
 import random
@@ -29,9 +31,11 @@ from pathlib import Path
 from typing import Any
 
 from kazoo.client import KazooClient
+from PIL import Image
 from playwright.async_api import Page, async_playwright
 
 import quorate
+from quorate.lab.server import LabServer
 
 OUTPUT_DIR = Path(__file__).parents[2] / "docs" / "images"
 CHROMIUM = "/usr/bin/chromium"
@@ -46,6 +50,8 @@ SCREENSHOTS: dict[str, dict[str, Any]] = {
 """The console view and browser settings of each screenshot, by name."""
 SHOP_SCREENSHOT = "shop-partition"
 SHOP_DEMO = Path(__file__).parents[2] / "examples" / "shop" / "cap_demo.py"
+LAB_ANIMATION = "laboratory"
+LAB_LINK = "protocol=raft&nodes=5&seed=0"
 LOAD_DURATION_S = 40.0
 """How long to generate load before taking the screenshots."""
 
@@ -213,6 +219,79 @@ async def take_shop_screenshot(directory: Path) -> None:
         await demo.wait()
 
 
+class Animation:
+    """Operates the laboratory, and collects pictures of it for a GIF."""
+
+    PICTURE_MS = 70
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+        self._pictures: list[Image.Image] = []
+        self._durations_ms: list[int] = []
+
+    async def press(self, button: str, hold_ms: int = 0) -> None:
+        """Press a button and record the movement, unless the step only concerns heartbeats."""
+        page, messages = self._page, self._page.locator(".qp-message > svg:not(.qp-heartbeat)")
+        time_before, count_before = await page.inner_text(".qp-time"), await messages.count()
+        await page.get_by_role("button", name=button, exact=True).dispatch_event("click")
+        await page.wait_for_selector("main[aria-busy=false]")
+        count = await messages.count()
+        if count and (count > count_before + 1 or await page.inner_text(".qp-time") != time_before):
+            for time_ms in (200, 300, 400):
+                await page.evaluate("ms => document.getAnimations().forEach(each => each.currentTime = ms)", time_ms)
+                await self._capture(self.PICTURE_MS)
+        await page.evaluate("document.getAnimations().forEach(each => each.finish())")
+        await page.wait_for_function("() => !document.querySelector('.qp-message[inert]')")
+        if count or hold_ms:
+            await self._capture(hold_ms or self.PICTURE_MS)
+
+    async def step_until(self, selector: str, count: int = 1, hold_ms: int = 1600) -> None:
+        while await self._page.locator(selector).count() < count:
+            await self.press("Step")
+        await self._capture(hold_ms)
+
+    async def _capture(self, duration_ms: int) -> None:
+        picture = await self._page.screenshot(clip=await self._page.locator("#runs").bounding_box())
+        self._pictures.append(Image.open(io.BytesIO(picture)).convert("RGB"))
+        self._durations_ms.append(duration_ms)
+
+    def save(self, path: Path) -> None:
+        """Write the GIF. With one palette and no dithering, it stores only the pixels that change."""
+        samples = self._pictures[::10]
+        width, height = samples[0].size
+        sheet = Image.new("RGB", (width, height * len(samples)))
+        for index, picture in enumerate(samples):
+            sheet.paste(picture, (0, index * height))
+        palette = sheet.quantize(31, Image.Quantize.MAXCOVERAGE, kmeans=1)
+        first, *others = (each.quantize(palette=palette, dither=Image.Dither.NONE) for each in self._pictures)
+        first.save(path, save_all=True, append_images=others, duration=self._durations_ms, loop=0, optimize=True)
+
+
+async def record_laboratory(directory: Path) -> None:
+    """Record an election, a write, the crash of the leader and the next election."""
+    server, leader = LabServer(), ".qp-disc.qp-leader"
+    url = await server.start(0)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(
+            executable_path=CHROMIUM, args=["--no-sandbox", "--disable-lcd-text"]
+        )
+        page = await browser.new_page(viewport={"width": 940, "height": 800}, locale="en-GB", bypass_csp=True)
+        await page.goto(f"{url}#{LAB_LINK}")
+        await page.add_style_tag(content="#runs { padding: 6px 12px 12px; }")
+        # Stop the animation clock, so that the pictures do not depend on the speed of this machine.
+        await (await page.context.new_cdp_session(page)).send("Animation.setPlaybackRate", {"playbackRate": 0})
+        animation = Animation(page)
+        await animation.step_until(leader)
+        await animation.step_until(".qp-logs .qp-committed", hold_ms=300)
+        await animation.press("Submit a write", hold_ms=1400)
+        await animation.step_until(".qp-logs .qp-committed:has(b:text-is('A'))", count=5)
+        await animation.press(f"Crash node {await page.inner_text(leader)}", hold_ms=1800)
+        await animation.step_until(leader, hold_ms=3000)
+        await browser.close()
+    await server.stop()
+    animation.save(directory / f"{LAB_ANIMATION}.gif")
+
+
 async def run(names: list[str], directory: Path, load_s: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="quorate-pictures-") as temp_dir,
@@ -227,7 +306,7 @@ async def run(names: list[str], directory: Path, load_s: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    all_names = [*SCREENSHOTS, SHOP_SCREENSHOT]
+    all_names = [*SCREENSHOTS, SHOP_SCREENSHOT, LAB_ANIMATION]
     parser.add_argument("--only", choices=all_names, action="append", help="take only this screenshot; may be repeated")
     parser.add_argument("--dir", type=Path, default=OUTPUT_DIR)
     parser.add_argument(
@@ -243,6 +322,8 @@ def main() -> None:
         asyncio.run(run(console_names, options.dir, options.seconds))
     if SHOP_SCREENSHOT in names:
         asyncio.run(take_shop_screenshot(options.dir))
+    if LAB_ANIMATION in names:
+        asyncio.run(record_laboratory(options.dir))
 
 
 if __name__ == "__main__":

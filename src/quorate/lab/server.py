@@ -171,7 +171,7 @@ class LabServer:
         self._thread = ThreadPoolExecutor(1)
         protocols = [ProtocolInfo(each.name, each.title, each.fault_model, each.rules) for each in PROTOCOLS.values()]
         catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES})
-        self._pages = {**load_page("lab"), "/-/catalog": _json_response(catalog)}
+        self._pages = {**load_page("lab", "player"), "/-/catalog": _json_response(catalog)}
         options = HttpOptions(max_connections=64, max_body_bytes=4 * MAX_LINK_LENGTH, keep_alive_s=60)
         self._server = HttpServer(self._handle, options)
 

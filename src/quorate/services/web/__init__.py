@@ -1,8 +1,10 @@
 """The static files of the web interfaces, which are written by hand and served without a build step.
 
-- `base/` has the colors, form controls and DOM helpers that all pages share.
+- `base/` has the colors, form controls, DOM helpers, and language and theme settings that the pages share.
 - `console/` is the cluster console, which each node serves on its admin listener.
+- `lab/` is the page of `quorate lab`.
 - `objects/` is the page for trying out replicated objects.
+- `player/` draws the frames of a run, in the laboratory, in the documentation and in standalone HTML files.
 
 A page's `index.html` is served at `/`. Its other files, and those in `base/`, are served under `/-/`.
 `CONTENT_SECURITY_POLICY` allows a page to run only these scripts, and to connect only to the node that served it.
@@ -40,10 +42,10 @@ CONTENT_TYPES: Final[Mapping[str, str]] = MappingProxyType(
 """The content type for each file name extension."""
 
 
-def load_page(name: str) -> Mapping[str, Response]:
-    """Read the files of the page `name` and of `base/`, and return the GET response for each URL path."""
+def load_page(*directories: str) -> Mapping[str, Response]:
+    """Read the files in a page's directories and in `base/`, and return the GET response for each URL path."""
     responses = {}
-    for directory in ("base", name):
+    for directory in ("base", *directories):
         for file in files("quorate.services.web").joinpath(directory).iterdir():
             path = "/" if file.name == "index.html" else f"/-/{file.name}"
             content_type = CONTENT_TYPES[file.name.rpartition(".")[2]]

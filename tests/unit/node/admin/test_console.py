@@ -260,9 +260,9 @@ def test_static_files_are_public_but_data_requires_a_known_host(token_dir: Path)
     assert isinstance(response, Response) and response.status is HTTPStatus.MISDIRECTED_REQUEST
 
 
-@pytest.mark.parametrize("name", ["console", "objects"])
-def test_pages_have_no_inline_scripts_or_external_resources(name: str) -> None:
-    files = load_page(name)
+@pytest.mark.parametrize("directories", ["console", "objects", "lab player"])
+def test_pages_have_no_inline_scripts_or_external_resources(directories: str) -> None:
+    files = load_page(*directories.split())
     page = files["/"].body.decode()
     assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=", page)
     for source in re.findall(r'(?:src|href)="([^"]+)"', page):
@@ -277,14 +277,15 @@ def test_pages_have_no_inline_scripts_or_external_resources(name: str) -> None:
 # --- translations ----------------------------------------------------------------------------------------
 
 
-def load_translations(language: str) -> Mapping[str, str]:
-    table = json.loads((WEB_DIR / "console" / f"words.{language}.json").read_text(encoding="utf-8"))
+def load_translations(language: str, page: str = "console") -> Mapping[str, str]:
+    table = json.loads((WEB_DIR / page / f"words.{language}.json").read_text(encoding="utf-8"))
     assert isinstance(table, dict)
     return table
 
 
-def test_translations_have_the_same_keys_and_placeholders() -> None:
-    english, chinese = load_translations("en"), load_translations("zh")
+@pytest.mark.parametrize("page", ["console", "lab"])
+def test_translations_have_the_same_keys_and_placeholders(page: str) -> None:
+    english, chinese = load_translations("en", page), load_translations("zh", page)
     assert english.keys() == chinese.keys()
 
     def placeholders(text: str) -> list[str]:
@@ -306,9 +307,10 @@ def test_every_event_and_reason_has_a_translation() -> None:
     }
 
 
-def test_every_translation_key_is_defined_and_used() -> None:
-    defined, used, prefixes = load_translations("en").keys(), set[str](), set[str]()
-    for file in (WEB_DIR / "console").glob("*.js"):
+@pytest.mark.parametrize("page", ["console", "lab"])
+def test_every_translation_key_is_defined_and_used(page: str) -> None:
+    defined, used, prefixes = load_translations("en", page).keys(), set[str](), set[str]()
+    for file in [*(WEB_DIR / page).glob("*.js"), *(WEB_DIR / "base").glob("*.js")]:
         text = file.read_text(encoding="utf-8")
         used |= {*re.findall(r'"([a-z][\w.-]*)"', text)}
         prefixes |= {*re.findall(r"t\(`([\w.]*)\$", text)}

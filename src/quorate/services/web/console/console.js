@@ -7,30 +7,21 @@ import { showData } from "./data.js";
 import { hasEventualObjects, showEventual } from "./eventual.js";
 import { showLocks } from "./locks.js";
 import { addressOf, followStream, logIn, logOut } from "./node.js";
+import { applyPreferences, preferenceControls } from "./preferences.js";
 import { hasCatalog, showServices } from "./services.js";
 import { showSessions } from "./sessions.js";
 import { showShards } from "./shards.js";
 import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
 import { hasTasks, showTasks } from "./tasks.js";
-import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
+import { t } from "./words.js";
 
 const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, agents: showAgents, data: showData, locks: showLocks, tasks: showTasks, sessions: showSessions };
 const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog, agents: hasCatalog, tasks: hasTasks };
 const LOGIN_LINK = /^#[\w-]{40}$/;
-const SCHEMES = ["auto", "light", "dark"];
 
 let loginError = "";
 
-function setScheme(scheme) {
-  localStorage.setItem("quorate-scheme", scheme);
-  if (scheme === "auto") delete document.documentElement.dataset.scheme;
-  else document.documentElement.dataset.scheme = scheme;
-  scheduleRender();
-}
-
 function header() {
-  const scheme = localStorage.getItem("quorate-scheme") ?? "auto";
-  const next = SCHEMES[(SCHEMES.indexOf(scheme) + 1) % SCHEMES.length];
   const views = Object.keys(VIEWS).filter((view) => IS_LISTED[view]?.() ?? true);
   return [
     make("a", { className: "brand", href: "#/cluster" }, make("img", { src: "/-/icon.svg", alt: "" }), make("b", {}, "Quorate"), make("span", { className: "quiet" }, state.hello?.cluster ?? "")),
@@ -43,12 +34,7 @@ function header() {
       "div",
       { className: "tools" },
       state.hello && make("span", { className: "who", title: t(canModify() ? "operator.title" : "observer.title") }, t(canModify() ? "operator" : "observer"), state.hello.user && make("span", {}, ` · ${state.hello.user}`)),
-      make(
-        "select",
-        { "aria-label": t("language"), onchange: async (event) => (localStorage.setItem("quorate-language", event.target.value), await loadLanguage(event.target.value), scheduleRender()) },
-        Object.entries(LANGUAGES).map(([key, name]) => make("option", { value: key, selected: key === language }, name)),
-      ),
-      make("button", { type: "button", className: "icon", title: t("scheme", { scheme: t(`scheme.${scheme}`) }), "aria-label": t("scheme", { scheme: t(`scheme.${scheme}`) }), onclick: () => setScheme(next) }, { auto: "◐", light: "☀", dark: "☾" }[scheme]),
+      preferenceControls(scheduleRender),
       localStorage.getItem("quorate-look") && make("button", { type: "button", className: "icon", title: t("log-out"), "aria-label": t("log-out"), onclick: logOut }, "⏏"),
     ),
   ];
@@ -111,8 +97,7 @@ function route() {
   scheduleRender();
 }
 
-setScheme(localStorage.getItem("quorate-scheme") ?? "auto");
-await loadLanguage(preferredLanguage());
+await applyPreferences();
 setRenderer(render);
 if (LOGIN_LINK.test(location.hash)) {
   const link = location.hash.slice(1);

@@ -1,4 +1,4 @@
-// Translation and locale-aware formatting. Each language has a message catalog: words.en.json, words.zh.json.
+// Translation and locale-aware formatting. A page has a message catalog for each language: words.en.json, words.zh.json.
 
 export const LANGUAGES = { en: "English", zh: "中文" };
 
@@ -10,8 +10,6 @@ export async function loadLanguage(requested) {
   messages = await (await fetch(`/-/words.${language}.json`)).json();
   document.documentElement.lang = language;
 }
-
-export const preferredLanguage = () => localStorage.getItem("quorate-language") ?? navigator.language.slice(0, 2);
 
 /** Return the translated message for a key, with {placeholders} replaced from `values`. */
 export function t(key, values = {}) {

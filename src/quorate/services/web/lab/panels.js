@@ -1,0 +1,159 @@
+// The laboratory's settings, the panels beside the stage, and the menus of a node and of a message.
+
+import { $, make, update } from "./base.js";
+import { act, change, hasViolation, linkFields, open, pause, state } from "./session.js";
+import { language, t } from "./words.js";
+
+const NODE_COUNTS = [3, 4, 5, 6, 7];
+const MAX_SEED = 999_999_999;
+const MESSAGE_ACTIONS = ["deliver", "drop", "delay", "duplicate"];
+/** Each action on a node, and whether it has an effect on that node. */
+const NODE_ACTIONS = {
+  write: (node) => node.is_up,
+  crash: (node) => node.is_up,
+  restart: (node) => !node.is_up,
+  timeout: (node) => node.is_up,
+  partition: () => true,
+};
+
+export const say = (text) => QuoratePlayer.translate(text, language);
+export const button = (label, onclick, properties = {}) => make("button", { type: "button", onclick, ...properties }, label);
+export const protocolsOf = ({ settings }) => [settings?.protocol, settings?.compare].filter(Boolean).map((name) => state.catalog.protocols.find((each) => each.name === name));
+export const toggleTimers = () => act((view) => (view.timers_held ? "release-timers" : "hold-timers"));
+
+const canAct = (view) => Boolean(view.settings) && !hasViolation(view);
+const toggle = (label, isOn, onclick, properties = {}) => button(label, onclick, { role: "switch", "aria-checked": String(isOn), ...properties });
+const toggled = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
+
+function actOnNode(name, id) {
+  if (name !== "partition") return act(`${name}:${id}`);
+  act(({ frames: [{ nodes }] }) => {
+    const isolated = toggled(nodes.filter((node) => node.side).map((node) => node.id), id);
+    return isolated.length % nodes.length === 0 ? "heal" : `partition:${isolated.join(":")}`;
+  });
+}
+
+// --- Settings ---
+
+/** Start a new run with some settings changed. Rules stay switched off only if the protocols stay the same. */
+function startRun(changed = {}) {
+  change(({ settings, scenario }) => {
+    const keepsRules = !scenario && !("protocol" in changed || "compare" in changed);
+    return { ...settings, off: keepsRules ? settings.off.join(",") : "", ...changed };
+  });
+}
+
+export function renderSettings({ settings, scenario }) {
+  const protocols = state.catalog.protocols.map((each) => [each.name, say(each.title)]);
+  const scenarios = Object.entries(state.catalog.scenarios).map(([name, summary]) => [name, `${name}: ${say(summary)}`]);
+  const field = (id, control) => make("div", { className: `field ${id}` }, make("label", { htmlFor: id }, t(`setting.${id}`)), control);
+  const menu = (id, options, choose = (value) => startRun({ [id]: value })) =>
+    field(id, make("select", { id, onchange: ({ target }) => choose(target.value) }, options.map(([value, label]) => make("option", { value }, label))));
+  const onSeed = ({ target }) => target.reportValidity() && startRun({ seed: target.valueAsNumber });
+  update(
+    $("settings"),
+    menu("protocol", protocols),
+    menu("compare", [["", t("nothing")], ...protocols]),
+    menu("nodes", NODE_COUNTS.map((count) => [count, count])),
+    field("seed", make("input", { id: "seed", type: "number", min: 0, max: MAX_SEED, required: true, onchange: onSeed })),
+    button(t("new-run"), () => startRun()),
+    menu("scenario", [["", t("free-run")], ...scenarios], (name) => (name ? open(`scenario=${name}`) : startRun())),
+  );
+  for (const id of ["protocol", "compare", "nodes", "seed"]) $(id).value = settings?.[id] ?? "";
+  $("scenario").value = scenario;
+}
+
+// --- Panels ---
+
+export function panels(view) {
+  const panel = (id, ...children) => make("section", { id, className: "card" }, make("h2", {}, t(`panel.${id}`)), children);
+  return [
+    view.scenario !== "" && panel("about", scenarioPanel(view)),
+    view.settings && panel("actions", actionsPanel(view)),
+    view.settings && panel("messages", messagesPanel(view)),
+    view.scenario === "" && panel("rules", [...new Set(protocolsOf(view))].map((protocol) => rulesPanel(view, protocol))),
+  ];
+}
+
+function scenarioPanel(view) {
+  const rules = protocolsOf(view).flatMap((protocol) => protocol.rules.filter((rule) => rule.scenario === view.scenario));
+  const toggleBroken = () => change(({ scenario, broken }) => ({ scenario, broken: broken ? "" : 1 }));
+  return [
+    make("p", {}, say(state.catalog.scenarios[view.scenario])),
+    toggle(t("broken"), view.broken, toggleBroken, { id: "broken" }),
+    rules.map((rule) => make("p", { className: view.broken ? "bad" : "quiet" }, t(view.broken ? "rule.off" : "rule.on", { rule: say(rule.description) }))),
+    make("p", { className: "quiet" }, t(view.settings ? "take-over" : "recording")),
+  ];
+}
+
+function actionsPanel(view) {
+  const { nodes } = view.frames[0];
+  // A button without effect is only dimmed, because an action that is still queued may give it one.
+  const nodeButton = (name, node) => {
+    const title = t(`node.${name}`, { node: node.id });
+    const properties = { title, "aria-label": title, "aria-pressed": name === "partition" && String(node.side !== 0), className: NODE_ACTIONS[name](node) ? "" : "dimmed" };
+    return button(node.id, () => actOnNode(name, node.id), properties);
+  };
+  return make(
+    "fieldset",
+    { disabled: !canAct(view) },
+    make("div", { className: "pair" }, button(t("write"), () => act("write"), { className: "main" }), button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" })),
+    Object.keys(NODE_ACTIONS).map((name) => make("div", { className: "per-node" }, make("span", {}, t(`action.${name}`)), nodes.map((node) => nodeButton(name, node)))),
+    toggle(t("hold-timers"), view.timers_held, toggleTimers, { title: t("hold-timers.title") }),
+  );
+}
+
+const describeMessage = (message) => `${message.sender} → ${message.receiver} · ${say(message.label)}`;
+
+function messagesPanel(view) {
+  const item = (message, run) => {
+    const label = [describeMessage(message), view.frames.length > 1 && make("span", { className: "quiet" }, ` ${say(protocolsOf(view)[run].title)}`)];
+    return make("li", { "data-key": `${run}:${message.id}` }, button(label, (event) => openMessageMenu(message, run, event.currentTarget), { disabled: !canAct(view) }));
+  };
+  const items = view.frames.flatMap((frame, run) => frame.messages.map((message) => item(message, run)));
+  return make("ul", {}, items.length > 0 ? items : make("li", { className: "quiet" }, t("no-messages")));
+}
+
+function rulesPanel(view, protocol) {
+  const toggleRule = (name) => change((latest) => ({ ...linkFields(latest), off: toggled(latest.settings?.off ?? [], name).join(",") }));
+  return [
+    view.frames.length > 1 && make("h3", {}, say(protocol.title)),
+    protocol.rules.map(({ name, description, scenario }) =>
+      make("div", { className: "rule" }, toggle(say(description), !view.settings.off.includes(name), () => toggleRule(name)), make("a", { href: `#scenario=${scenario}&broken=1` }, t("rule.why"))),
+    ),
+    make("p", { className: "quiet" }, make("b", {}, t("fault-model")), " ", say(protocol.fault_model)),
+  ];
+}
+
+// --- Menus ---
+
+export function openNodeMenu(node, anchor) {
+  const names = Object.keys(NODE_ACTIONS).filter((name) => NODE_ACTIONS[name](node));
+  const label = (name) => t(`node.${name === "partition" && node.side ? "rejoin" : name}`, { node: node.id });
+  openMenu(anchor, node.name, names.map((name) => [label(name), () => actOnNode(name, node.id)]));
+}
+
+export function openMessageMenu(message, run, anchor) {
+  pause();
+  openMenu(anchor, describeMessage(message), MESSAGE_ACTIONS.map((name) => [t(`message.${name}`), () => act(`${name}:${message.id}${run ? ":2" : ""}`)]));
+}
+
+function openMenu(anchor, title, choices) {
+  if (!canAct(state.view)) return;
+  const menu = $("menu");
+  menu.hidePopover();
+  const buttons = choices.map(([label, choose]) => button(label, () => (menu.hidePopover(), choose()), { autofocus: true }));
+  menu.replaceChildren(make("b", { id: "menu-title" }, title), ...buttons);
+  menu.onkeydown = (event) => {
+    const by = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    if (!by) return;
+    event.preventDefault();
+    buttons.at((buttons.indexOf(event.target) + by) % buttons.length).focus();
+  };
+  menu.showPopover();
+  const { left, top, bottom } = anchor.getBoundingClientRect();
+  const { clientWidth, clientHeight } = document.documentElement;
+  const within = (start, room) => `${Math.max(8, Math.min(start, room - 8))}px`;
+  menu.style.left = within(left, clientWidth - menu.offsetWidth);
+  menu.style.top = within(bottom + menu.offsetHeight + 14 < clientHeight ? bottom + 6 : top - menu.offsetHeight - 6, clientHeight - menu.offsetHeight);
+}

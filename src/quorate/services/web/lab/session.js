@@ -1,0 +1,137 @@
+// Turns the reader's commands into requests to lab/server.py, and keeps the address bar equal to the run's link.
+//
+// Commands wait in a queue, and each builds its request from the response to the previous one. Fast clicks therefore
+// have the same effect as slow ones.
+
+// Safari allows 100 changes of the address in 30 seconds, so those beyond a burst are delayed.
+const ADDRESS_BURST = 30;
+const ADDRESS_WINDOW_MS = 30_000;
+const ADDRESS_DELAY_MS = 500;
+
+/** `view` is the server's last `View`. `error` has the `status` and `text` of a failed request; status 0 means no response. */
+export const state = { catalog: null, view: null, error: null, isPlaying: false };
+
+const queue = [];
+let page;
+let playTimer = null;
+let addressTimer = null;
+let recentAddressChanges = 0;
+
+export const isBusy = () => queue.length > 0;
+export const hasViolation = (view) => view.frames.some((frame) => frame.violation);
+
+/** Open the link in the address bar. The page provides `render(durationMs)` and `durationMs(before, after)`. */
+export function start(callbacks) {
+  page = callbacks;
+  addEventListener("hashchange", ({ newURL }) => open(new URL(newURL).hash.slice(1), { isNewEntry: false }));
+  open(location.hash.slice(1), { isNewEntry: false });
+}
+
+/** Show another run. The browser's Back button returns to the current one. */
+export function open(link, { isNewEntry = true } = {}) {
+  if (!isNewEntry) cancelAddressChange();
+  state.isPlaying = false;
+  enqueue({ kind: "open", isNewEntry, request: () => ({ link }) });
+}
+
+/** Show the run whose link has the fields that `fieldsOf(view)` returns. */
+export function change(fieldsOf) {
+  state.isPlaying = false;
+  enqueue({ kind: "change", isNewEntry: true, request: (view) => ({ link: formatLink(fieldsOf(view)) }) });
+}
+
+/** Apply an action, which is a string or a function of the view. */
+export function act(action) {
+  enqueue({ kind: "act", request: (view) => view.settings && !hasViolation(view) && { link: view.link, action: typeof action === "string" ? action : action(view) } });
+}
+
+export function step({ keepsPlaying = false } = {}) {
+  state.isPlaying &&= keepsPlaying;
+  enqueue({ kind: "step", request: (view) => view.can_step && { link: view.link, action: "step" } });
+}
+
+export function back() {
+  state.isPlaying = false;
+  enqueue({ kind: "back", request: (view) => view.at > 0 && requestAt(view, view.at - 1) });
+}
+
+export function seek(at) {
+  state.isPlaying = false;
+  if (queue.length > 1 && queue.at(-1).kind === "seek") queue.pop(); // only the slider's last position matters
+  enqueue({ kind: "seek", request: (view) => requestAt(view, Math.min(at, view.length)) });
+}
+
+export function pause() {
+  state.isPlaying = false;
+  clearTimeout(playTimer);
+  page.render();
+}
+
+export function togglePlay() {
+  if (state.isPlaying) return pause();
+  state.isPlaying = true;
+  enqueue({ kind: "play", request: (view) => (hasEnded(view) ? requestAt(view, 0) : view.can_step && { link: view.link, action: "step" }) });
+}
+
+export const linkFields = (view) => Object.fromEntries(new URLSearchParams(view.link));
+const requestAt = (view, at) => ({ link: formatLink({ ...linkFields(view), at }) });
+/** A run that is merely idle has not ended: playing continues after the next action. */
+const hasEnded = (view) => !view.can_step && (view.scenario !== "" || hasViolation(view));
+
+/** Leave colons and commas unescaped, as the server does, so that a link near the length limit stays below it. */
+const formatLink = (fields) => String(new URLSearchParams(Object.entries(fields).filter(([, value]) => value !== ""))).replace(/%3A|%2C/g, decodeURIComponent);
+
+async function enqueue(command) {
+  clearTimeout(playTimer);
+  if (queue.push(command) > 1) return;
+  page.render();
+  let durationMs;
+  while (isBusy()) {
+    durationMs = await execute(queue[0]);
+    queue.shift();
+    page.render(durationMs);
+  }
+  if (state.isPlaying && state.view?.can_step) playTimer = setTimeout(step, durationMs, { keepsPlaying: true });
+}
+
+/** Update the state, and return how long to show the step, or 0 after a jump. */
+async function execute({ kind, isNewEntry, request }) {
+  const before = kind === "open" ? null : state.view;
+  const body = (before || kind === "open") && request(before);
+  if (!body) return 0;
+  if (isNewEntry && addressTimer) replaceAddress();
+  try {
+    state.catalog ??= await call("/-/catalog");
+    state.view = await call("/-/view", { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+  } catch ({ status = 0, message }) {
+    // The waiting commands assumed that this one would succeed, unless they open another run.
+    while (queue.length > 1 && queue[1].kind !== "open") queue.splice(1, 1);
+    Object.assign(state, { view: before, isPlaying: false, error: { status, text: message, retry: () => enqueue({ kind, isNewEntry, request }) } });
+    return 0;
+  }
+  state.error = null;
+  if (hasEnded(state.view) && queue.length === 1) state.isPlaying = false;
+  if (isNewEntry || (before?.scenario && !state.view.scenario)) history.pushState(null, "", `#${state.view.link}`);
+  else if (recentAddressChanges < ADDRESS_BURST) replaceAddress();
+  else addressTimer ??= setTimeout(replaceAddress, ADDRESS_DELAY_MS);
+  return body.action ? page.durationMs(before.frames, state.view.frames) : 0;
+}
+
+async function call(path, options) {
+  const response = await fetch(path, options);
+  if (!response.ok) throw Object.assign(new Error(await response.text()), { status: response.status });
+  return response.json();
+}
+
+function cancelAddressChange() {
+  clearTimeout(addressTimer);
+  addressTimer = null;
+}
+
+function replaceAddress() {
+  cancelAddressChange();
+  if (!state.view) return;
+  history.replaceState(null, "", `#${state.view.link}`);
+  recentAddressChanges += 1;
+  setTimeout(() => (recentAddressChanges -= 1), ADDRESS_WINDOW_MS);
+}

@@ -1,0 +1,290 @@
+"""Tests for the laboratory's page and the player in a real browser, against a server started by `quorate lab`."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from click.testing import CliRunner
+
+from quorate.cli.lab.lab import lab
+from quorate.lab.demos.api import DEMO_NAMES
+from quorate.lab.interactive.systems import PROTOCOLS
+from quorate.lab.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
+from quorate.lab.player.text import to_json
+from tests.support.programs import require_program
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Page, Route, ViewportSize
+
+pytestmark = pytest.mark.needs("chromium")
+playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
+LAPTOP: ViewportSize = {"width": 1366, "height": 768}
+PHONE: ViewportSize = {"width": 375, "height": 740}
+XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
+FIND_LAYOUT_PROBLEMS = """() => {
+  const parts = [...document.querySelectorAll(".qp-disc, .qp-label, .qp-tag:not(.qp-covered)")];
+  const overlap = (a, b) => a.left + 1 < b.right && b.left + 1 < a.right && a.top + 1 < b.bottom && b.top + 1 < a.bottom;
+  const problems = parts.flatMap((a, index) => parts.slice(index + 1)
+    .filter((b) => overlap(a.getBoundingClientRect(), b.getBoundingClientRect()))
+    .map((b) => `${a.textContent} overlaps ${b.textContent}`));
+  return document.documentElement.scrollWidth > innerWidth ? ["the page is too wide", ...problems] : problems;
+}"""
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    command = [sys.executable, "-m", "quorate", "lab", "--port", "0", "--no-browser"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout is not None
+            yield server.stdout.readline().split()[-1]
+        finally:
+            server.terminate()
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with playwright.sync_playwright() as driver:
+        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=["--no-sandbox"])
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def page(browser: Browser, url: str) -> Iterator[Page]:
+    """Open the laboratory, and fail the test after a script error or an attempt to reach another server."""
+    permissions = ["clipboard-read", "clipboard-write"]
+    page = browser.new_page(locale="en-GB", viewport=LAPTOP, reduced_motion="reduce", permissions=permissions)
+    page.set_default_timeout(90_000)
+    errors: list[object] = []
+    page.on("pageerror", errors.append)
+    page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
+    page.on("console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None)
+    page.goto(url)
+    settle(page)
+    yield page
+    page.close()
+    assert not errors
+
+
+def settle(page: Page) -> None:
+    """Wait until the page has drawn the responses to all commands."""
+    page.wait_for_function("() => document.querySelector('main').ariaBusy === 'false'")
+
+
+def paste(page: Page, link: str) -> None:
+    page.evaluate("link => new Promise(done => { onhashchange = () => done(); location.hash = link })", link)
+    settle(page)
+
+
+def click(page: Page, name: str, within: str = "body") -> None:
+    page.locator(within).get_by_role("button", name=name, exact=True).click()
+    settle(page)
+
+
+def press(page: Page, *keys: str) -> None:
+    for key in keys:
+        page.keyboard.press(key)
+        settle(page)
+
+
+def wait_for_link(page: Page, pattern: str) -> None:
+    page.wait_for_url(re.compile(pattern))
+
+
+def replayed_digest(link: str) -> str:
+    return CliRunner().invoke(lab, ["--replay", link]).output.rpartition("Digest: ")[2].strip()
+
+
+def test_every_scenario_plays_to_its_end_and_its_broken_run_shows_a_violation(page: Page) -> None:
+    assert page.locator("#scenario option").count() == len(DEMO_NAMES) + 1
+    # Skip the pauses between steps.
+    page.evaluate("() => { QuoratePlayer.Controls.prototype.durationMs = () => 0 }")
+    for name in DEMO_NAMES:
+        page.select_option("#scenario", name)
+        settle(page)
+        page.dispatch_event(".qp-do-play", "click")
+        page.wait_for_function("() => !!document.querySelector('.qp-conclusion, #error p')")
+        assert page.locator(".qp-violation, #error p").count() == 0, name
+        page.dispatch_event("#broken", "click")
+        press(page, "End")
+        assert page.locator(".qp-violation").count() == 1, name
+
+
+def test_controls_build_a_link_that_replays_with_the_same_digest_also_after_a_rewind(page: Page) -> None:
+    page.select_option("#nodes", "4")
+    page.fill("#seed", "7")
+    press(page, "Enter")
+    page.get_by_role("switch", name="Hold timers").click()
+    click(page, "Fire the timeout of node 1")
+    page.locator(".qp-message").first.click()
+    click(page, "Drop")
+    for action in ("Delay", "Duplicate", "Deliver now"):
+        page.locator("#messages button").first.click()
+        click(page, action)
+    page.locator(".qp-disc").nth(1).click()
+    click(page, "Crash node 2", within="#menu")
+    assert page.inner_text(".qp-disc.qp-crashed") == "2"
+    for action in ("Restart node 2", "Partition node 1 off", "Partition node 3 off"):
+        click(page, action)
+    assert page.locator(".qp-cut").count() == 4
+    for action in ("Heal the network", "Submit a write", "Write to node 3", "Step", "Copy link"):
+        click(page, action)
+    actions = (
+        "hold-timers,timeout:1,drop:1,delay:2,duplicate:2,deliver:2,crash:2,restart:2,partition:1,partition:1:3,heal,"
+        "write,write:3,step"
+    )
+    wait_for_link(page, f"#protocol=raft&nodes=4&seed=7&actions={actions}$")
+    assert page.evaluate("navigator.clipboard.readText()") == page.url
+    final = page.inner_text("#digest")
+    assert final == replayed_digest(page.url)
+
+    page.get_by_role("slider").fill("6")
+    click(page, "Step back")
+    wait_for_link(page, "&at=5$")
+    rewound = page.inner_text("#digest")
+    assert rewound == replayed_digest(page.url) != final
+    page.reload()
+    assert page.inner_text("#digest") == rewound
+    click(page, "Rewind")
+    assert page.inner_text(".qp-position") == "0 / 14"
+    press(page, "End")
+    assert page.inner_text("#digest") == final
+    click(page, "New run")
+    wait_for_link(page, "seed=7$")
+    page.go_back()
+    page.get_by_text(final).wait_for()
+
+
+def test_keyboard_controls_the_run(page: Page) -> None:
+    press(page, "t", "1", "ArrowDown", "ArrowDown", "Enter", "m", "Tab", "Enter", "ArrowDown", "Enter", "w", "h")
+    press(page, "ArrowRight", "ArrowRight", "ArrowLeft", "t", "Home", "+", "+", "-", "?")
+    wait_for_link(page, "actions=hold-timers,timeout:1,drop:2,write,heal,step,release-timers&at=0$")
+    assert page.get_by_label("Speed").input_value() == "2"
+    assert page.get_by_text("Play or pause").is_visible()
+    press(page, "Escape", "Space")
+    click(page, "Pause")
+
+
+def test_playing_moves_messages_but_not_the_layout(page: Page) -> None:
+    paste(page, "nodes=3&actions=timeout:1")
+    page.evaluate("() => { ontransitionrun = ({ target }) => (window.hasMoved ||= target.matches('.qp-message')) }")
+    layout = [page.locator(part).bounding_box() for part in (".qp-network", ".qp-story", "#rules")]
+    click(page, "Step")
+    assert not page.evaluate("window.hasMoved"), "the reader prefers reduced motion"
+    page.emulate_media(reduced_motion="no-preference")
+    page.get_by_label("Speed").select_option("8")
+    click(page, "Play")
+    page.wait_for_selector(".qp-logs .qp-committed")
+    click(page, "Pause")
+    assert page.evaluate("window.hasMoved")
+    assert [page.locator(part).bounding_box() for part in (".qp-network", ".qp-story", "#rules")] == layout
+
+
+def test_clicks_during_a_slow_response_are_applied_in_order(page: Page) -> None:
+    held: list[Route] = []
+    page.route("**/-/view", lambda route: route.continue_() if held else held.append(route))
+    for name in ("Crash node 1", "Restart node 1", "Step", "Partition node 2 off", "Partition node 3 off", "Step"):
+        page.get_by_role("button", name=name, exact=True).click()
+    held[0].continue_()
+    settle(page)
+    assert page.url.endswith("actions=crash:1,restart:1,step,partition:2,partition:2:3,step")
+
+
+def test_rule_switch_keeps_the_actions_and_a_reader_can_take_over_its_scenario(page: Page) -> None:
+    rule = PROTOCOLS["raft"].rules[0]
+    press(page, "w")
+    page.get_by_role("switch", name=str(rule.description), checked=True).click()
+    wait_for_link(page, f"off={rule.name}&actions=write$")
+    page.get_by_role("link", name="See what it prevents").first.click()
+    page.get_by_role("switch", name="Break it", checked=True).wait_for()
+    assert page.inner_text(".qp-caption")
+    press(page, "End")
+    assert page.get_by_role("button", name="Submit a write").is_disabled()
+    assert page.inner_text("#digest") == replayed_digest(page.url)
+    press(page, "ArrowLeft", "h")
+    wait_for_link(page, f"off={rule.name}&actions=hold-timers.*,heal$")
+
+
+def test_comparison_shares_faults_and_shows_statistics(page: Page) -> None:
+    page.select_option("#protocol", "multi-paxos")
+    page.select_option("#compare", "raft")
+    click(page, "Fire the timeout of node 1")
+    page.locator(".run").last.locator(".qp-message").first.click()
+    click(page, "Drop")
+    click(page, "Crash node 5")
+    wait_for_link(page, "#protocol=multi-paxos&compare=raft&.*,drop:1:2,crash:5$")
+    assert page.locator(".qp-disc.qp-crashed").all_inner_texts() == ["5", "5"]
+    paste(page, page.url.partition("#")[2] + ",step:200,write,step:100")
+    for statistics in page.locator(".run dl").all_text_contents():
+        assert re.fullmatch(r"Messages\d+Heartbeats\d+Committed1 / 1Time to commit\d+ ms", statistics)
+    assert page.inner_text("#digest") == replayed_digest(page.url)
+
+
+def test_errors_are_explained_and_the_reader_can_continue(page: Page) -> None:
+    for link, explanation in (
+        (f"protocol={XSS_PAYLOAD}", f"unknown protocol '{XSS_PAYLOAD}'"),
+        ("actions=" + "heal," * 8000, "at most 32,000 characters"),
+        ("actions=" + "heal," * 40_000, "This link is too long."),
+    ):
+        paste(page, link)
+        assert explanation in page.inner_text("#error")
+        assert page.is_hidden("main")
+        click(page, "Start over")
+        assert page.is_visible("main")
+    page.route("**/-/view", lambda route: route.abort("connectionrefused"), times=1)
+    click(page, "Crash node 1")
+    assert "server does not respond" in page.inner_text("#error")
+    click(page, "Try again")
+    assert page.url.endswith("actions=crash:1") and not page.inner_text("#error")
+
+
+def test_language_and_theme_are_applied_and_remembered(page: Page) -> None:
+    click(page, "Theme: system")
+    click(page, "Theme: light")
+    page.get_by_label("Language").select_option("zh")
+    page.get_by_role("button", name="播放").wait_for()
+    page.reload()
+    assert "节点" in page.inner_text(".qp-sentence")
+    assert page.evaluate("getComputedStyle(document.querySelector('.qp-story')).backgroundColor") == "rgb(15, 19, 24)"
+
+
+def test_every_protocol_fits_a_laptop_and_a_phone(page: Page) -> None:
+    for size in (LAPTOP, PHONE):
+        page.set_viewport_size(size)
+        for settings in (*(f"protocol={name}" for name in PROTOCOLS), "compare=zab"):
+            paste(page, f"{settings}&nodes=7&actions=step:150,write,step:5")
+            assert page.evaluate(FIND_LAYOUT_PROBLEMS) == [], settings
+            for part in (".qp-network", ".qp-story", "#controls", "#actions") if size == LAPTOP else ():
+                assert page.eval_on_selector(part, "part => part.getBoundingClientRect().bottom <= innerHeight"), part
+
+
+def test_players_of_a_large_trace_are_independent_and_escape_html(page: Page) -> None:
+    label = XSS_PAYLOAD * 9
+    nodes = [NodeView(number, f"client-{number}", True, 0, StateView(label, detail=label)) for number in range(20)]
+    messages = [MessageView(number, number, 3, label, "request", 0.5) for number in range(20)]
+    frames = [Frame(0, "first", nodes, messages), Frame(1, label, nodes, [], violation=ViolationView(label, label))]
+    page.set_viewport_size(PHONE)
+    page.evaluate(
+        """json => {
+          document.querySelector("main").hidden = true;
+          document.querySelector("#runs").replaceChildren();
+          document.body.onkeydown = (event) => event.stopPropagation();
+          for (const language of ["en", "zh"]) {
+            const element = document.body.appendChild(document.createElement("div"));
+            QuoratePlayer.mount(element, JSON.parse(json), { language });
+          }
+        }""",
+        to_json(Recording(label, frames, label)).decode(),
+    )
+    click(page, "播放")
+    assert page.locator(".qp-sentence").all_inner_texts() == ["first", label]
+    assert page.evaluate(FIND_LAYOUT_PROBLEMS) == []
+    assert page.locator("img[src=x]").count() == 0
+    press(page, "ArrowLeft")
+    assert page.locator(".qp-sentence").all_inner_texts() == ["first", "first"]
