@@ -41,10 +41,9 @@ def run(broken: bool) -> Outcome:
         lesson = Text("Each node read its own clock when it applied the bid, so the replicas have diverged.")
     else:
         lesson = Text("Each node used the timestamp in the entry, so the replicas agree.")
-    return script.outcome(
-        Text(
-            "The nodes that applied the bid have the same log. Their winners are {winners}.\n{lesson}",
-            winners=winners,
-            lesson=lesson,
-        )
+    conclusion = Text(
+        "The nodes that applied the bid have the same log. Their winners are {winners}.\n{lesson}",
+        winners=winners,
+        lesson=lesson,
     )
+    return script.outcome(conclusion, lambda each: each.id not in script.run.in_flight)
