@@ -175,6 +175,7 @@ nav:
       - concepts/sharding.md
       - concepts/crdts.md
       - concepts/choosing.md
+      - concepts/exercises.md
   - Reference:
       - reference/index.md
       - Python API:
@@ -237,3 +238,4 @@ nav:
           - zh/concepts/sharding.md
           - zh/concepts/crdts.md
           - zh/concepts/choosing.md
+          - zh/concepts/exercises.md

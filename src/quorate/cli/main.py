@@ -34,7 +34,7 @@ SECTIONS = MappingProxyType(
             "certs",
         ),
         "Back up and recover": ("snapshot", "export", "recover", "wal"),
-        "Simulate and analyze": ("lab", "demo", "simulate", "check", "compare", "availability"),
+        "Simulate and analyze": ("lab", "demo", "exercise", "simulate", "check", "compare", "availability"),
     }
 )
 """Maps each help heading to its commands, in display order."""

@@ -8,4 +8,5 @@ Start with `simulation`, which runs the production code under faults in virtual 
 - `interactive` runs a protocol step by step for `quorate lab`, whose HTTP API is in `server`.
 - `player` defines the frames that the browser draws.
 - `demos` holds the scenarios of `quorate demo` and `quorate lab`.
+- `exercises` checks a reader's code for `quorate exercise`.
 """
