@@ -14,6 +14,7 @@ from quorate.cli.main import COMMANDS, main
 
 SUBCOMMANDS = (
     "wal inspect",
+    *(f"exercise {name}" for name in ("list", "start", "check")),
     "task resume-outbound",
     *(f"task {name}" for name in ("list", "retry", "cancel")),
     *(f"member {name}" for name in ("list", "add", "promote", "remove", "replace")),

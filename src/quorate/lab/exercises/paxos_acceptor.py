@@ -11,7 +11,7 @@ from typing import Final
 from quorate.consensus.api.replica import Send
 from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution
 from quorate.lab.exercises.trial import Exercise, Trial, of_type
-from quorate.lab.interactive.systems.paxos import PAXOS, SingleDecreePaxos
+from quorate.lab.interactive.systems.single_decree_paxos import PAXOS, SingleDecreePaxos
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.single_decree_paxos import Acceptor

@@ -1,6 +1,6 @@
 """Exercise: a Paxos acceptor.
 
-Real proposers and learners use your acceptor on three nodes. They must choose a value, and never two different ones.
+Real proposers and learners use your acceptor. They must choose a value, and never two different ones.
 Messages can be lost, late or duplicated, and nodes can crash. The code below is wrong. To see why, run:
 
     quorate exercise check paxos_acceptor.py
