@@ -54,8 +54,26 @@ def test_reference_solution_passes(name: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("name", "change"),
+    [
+        (PAXOS, ("< self.promised:\n            return False,", "<= self.promised:\n            return False,")),
+        (RAFT, ("== leader_term", "== leader_term or copies == cluster_size")),
+        (TWO_PHASE, (CORRECTIONS[TWO_PHASE][1][1], "None")),
+        (LOCK, ("return self.on_write(token)", "return self.on_write(token) or True")),
+    ],
+)
+def test_correct_solution_with_other_answers_passes(name: str, change: tuple[str, str]) -> None:
+    check(edit(reference(name), change), exit_code=0)
+
+
+@pytest.mark.parametrize(
     ("name", "violated", "max_steps"),
-    [(PAXOS, "agreement", 35), (RAFT, "durable quorum", 60), (TWO_PHASE, "agreement", 15), (LOCK, "lost update", 15)],
+    [
+        (PAXOS, "agreement", 35),
+        (RAFT, "leader completeness", 35),
+        (TWO_PHASE, "agreement", 15),
+        (LOCK, "lost update", 15),
+    ],
 )
 def test_starter_fails_with_a_short_run_for_the_player(name: str, violated: str, max_steps: int) -> None:
     run("start", name)
@@ -73,7 +91,8 @@ def test_starter_fails_with_a_short_run_for_the_player(name: str, violated: str,
     [
         (PAXOS, CORRECTIONS[PAXOS][1][::-1], "agreement"),
         (PAXOS, ("ballot < self.promised", "True"), "progress"),
-        (RAFT, CORRECTIONS[RAFT][1][::-1], "durable quorum"),
+        (PAXOS, (CORRECTIONS[PAXOS][0][1], 'value != self.disk["accepted"][1]'), "report"),
+        (RAFT, CORRECTIONS[RAFT][1][::-1], "leader completeness"),
         (RAFT, ("voter.voted_for not in (None, candidate.id)", "False"), "one vote per term"),
         (RAFT, ("candidate.term < voter.term", "True"), "no leader"),
         (RAFT, ("copies > cluster_size // 2", "copies == cluster_size"), "no commit"),

@@ -89,7 +89,8 @@ def _attempt(exercise: Exercise, trial: Trial, script: Callable[[Trial], None], 
         if violation is trial.violation:
             return _Failure(violation, trial.moves)
         # A lack of progress counts only after the whole fault-free ending, so shrinking must not shorten that.
-        return _Failure(violation, moves, needs_finish=True)
+        if trial.mistake is None:
+            return _Failure(violation, moves, needs_finish=True)
     return None if trial.mistake is None else _Failure(trial.mistake, trial.moves)
 
 

@@ -15,7 +15,18 @@ from quorate.lab.interactive.systems.single_decree_paxos import PAXOS, SingleDec
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.single_decree_paxos import Acceptor
-from quorate.lab.textbook.single_decree_paxos.messages import Accept, Accepted, Ballot, Effects, Prepare, Promise, Proposal, Rejected, ToAcceptor
+from quorate.lab.textbook.single_decree_paxos.messages import (
+    Accept,
+    Accepted,
+    Ballot,
+    Effects,
+    Prepare,
+    Promise,
+    Proposal,
+    Rejected,
+    ToAcceptor,
+)
+from quorate.lab.textbook.single_decree_paxos.proposer import Phase
 
 
 def _is_promise(value: object) -> bool:
@@ -34,9 +45,13 @@ class _Acceptor(Acceptor):
     def __init__(self, trial: Trial, solution: Solution, learners: tuple[int, ...], recovered: bytes | None) -> None:
         super().__init__(learners)
         self._trial, self._instance = trial, Instance(solution, "Acceptor")
+        self._prepared = self.promised
+        """The highest ballot in a `Promise`. Accepting also raises `promised`, but safety does not require that."""
         self._history: list[Proposal] = []
         if recovered is not None:
-            self._instance.saved_disk, self.promised, self.accepted, self._history = pickle.loads(recovered)
+            self._instance.saved_disk, self.promised, self._prepared, self.accepted, self._history = pickle.loads(
+                recovered
+            )
         self._instance.start()
 
     def receive(self, sender: int, message: ToAcceptor) -> Effects:
@@ -48,13 +63,13 @@ class _Acceptor(Acceptor):
         return Effects(None if state == previous else state, tuple(sends))
 
     def _encode(self) -> bytes:
-        return pickle.dumps((self._instance.saved_disk, self.promised, self.accepted, self._history))
+        return pickle.dumps((self._instance.saved_disk, self.promised, self._prepared, self.accepted, self._history))
 
     def _prepare(self, proposer: int, ballot: Ballot) -> list[Send]:
         promises, report = self._instance.call("on_prepare", tuple(ballot), returns=_PROMISE)
         if not promises:
             return []
-        self.promised = max(self.promised, ballot)
+        self.promised, self._prepared = max(self.promised, ballot), max(self._prepared, ballot)
         reported = None if report is None else Proposal(Ballot(*report[0]), report[1].encode())
         latest = max((each for each in self._history if each.ballot < ballot), default=None)
         response = f"on_prepare({tuple(ballot)}) reported {report}"
@@ -71,17 +86,24 @@ class _Acceptor(Acceptor):
             return []
         if proposal not in self._history:
             self._history.append(proposal)
-            if request.ballot < self.promised:
-                text = f"on_accept{arguments} returned True, although this acceptor had promised {tuple(self.promised)}"
+            if request.ballot < self._prepared:
+                text = f"on_accept{arguments} returned True, despite the promise for {tuple(self._prepared)}"
                 self._trial.on_mistake(Violation("promise", text))
-        self.accepted = max(self._history)
+        self.promised, self.accepted = max(self.promised, request.ballot), max(self._history)
         return [Send(learner, Accepted(*proposal)) for learner in self._learners]
+
+
+def _start_ballot(trial: Trial, node: int, value: str) -> None:
+    assert isinstance(trial.system, SingleDecreePaxos)
+    phase = trial.system.processes[node].proposer.phase
+    if phase in (Phase.PREPARE, Phase.ACCEPT):
+        trial.do(f"timeout:{node}")
+    trial.do(f"write:{node}:{value}" if phase is Phase.IDLE else f"timeout:{node}")
 
 
 def _propose(trial: Trial, node: int, value: str, promisers: Sequence[int], acceptors: Sequence[int]) -> None:
     """Run a ballot whose two phases reach only the given nodes besides the proposer's own."""
-    retries = trial.system.deadline_ms(node) is not None
-    trial.do(f"timeout:{node},timeout:{node}" if retries else f"write:{node}:{value}")
+    _start_ballot(trial, node, value)
     trial.settle((node, *promisers), of_type(Prepare, Promise, Rejected))
     trial.settle((node, *acceptors), of_type(Accept))
 
@@ -106,6 +128,22 @@ def _delay_accept(reboots: bool, trial: Trial) -> None:
     trial.settle(only=of_type(Accept))
 
 
+def _reverse_accepts(reboots: bool, trial: Trial) -> None:
+    """Let two proposals reach node 3, which has promised nothing, in the wrong order."""
+    _propose(trial, 1, "A", [2], [])
+    _propose(trial, 2, "B", [1], [3])
+    if reboots:
+        trial.reboot(3)
+    trial.settle((1, 3), of_type(Accept))
+
+
+def _split_values(values: str, trial: Trial) -> None:
+    """Leave a bare majority with different values, so that progress needs an acceptor to change its value."""
+    _propose(trial, 1, values[0], [3], [])
+    _propose(trial, 2, values[1], [3], [])
+    trial.do("crash:3")
+
+
 def _compete(seed: int, trial: Trial) -> None:
     """Run ballots with random quorums. The learners hear nothing, because they would stop the proposers."""
     random = Random(seed)
@@ -124,6 +162,8 @@ def _schedules() -> Iterator[tuple[int, Callable[[Trial], None]]]:
         yield 3, partial(_replace_value, "BA", reboots)
         yield 3, partial(_replace_value, "AB", reboots)
         yield 3, partial(_delay_accept, reboots)
+        yield 3, partial(_reverse_accepts, reboots)
+    yield from ((3, partial(_split_values, values)) for values in ("AB", "BA"))
     actions = ("write:{0}", "write:{0}", "timeout:{0}", "crash:{0},restart:{0}", "drop", "duplicate")
     for seed in range(20):
         yield 3, partial(_compete, seed)
@@ -133,16 +173,18 @@ def _schedules() -> Iterator[tuple[int, Callable[[Trial], None]]]:
 
 
 def _finish(trial: Trial) -> None:
-    """Require that a new proposer without competitors learns a value."""
+    """Require that a new proposer without competitors learns a value, if a majority is running."""
     assert isinstance(trial.system, SingleDecreePaxos)
     trial.reboot(1)
+    if 2 * len(trial.crashed) >= len(trial.nodes):
+        return
     first_id = len(trial.sent) + 1
-    for actions in "write:1:Z", "timeout:1,timeout:1", "timeout:1,timeout:1":
-        trial.do(actions)
+    for _ in range(3):
+        _start_ballot(trial, 1, "Z")
         trial.settle(only=lambda each: each.id >= first_id and 1 in (each.sender, each.receiver))
         if trial.system.processes[1].learner.chosen is not None:
             return
-    raise Violation("progress", "proposer 1 tried three ballots without faults or competitors, and none succeeded")
+    raise Violation("progress", "proposer 1 tried three ballots with a majority and no competitor, but all failed")
 
 
 EXERCISE: Final = Exercise(
@@ -151,9 +193,7 @@ EXERCISE: Final = Exercise(
     lambda trial, solution: SingleDecreePaxos(trial, acceptor=partial(_Acceptor, trial, solution)),
     {
         **PAXOS.explanations,
-        "promise": Text(
-            "An acceptor broke its promise. The proposer of the higher ballot relies on it, so two values can be chosen."
-        ),
+        "promise": Text("An acceptor broke its promise. A later proposer relies on it, so two values can be chosen."),
         "report": Text(
             "A promise must report the accepted proposal with the highest ballot, even after a crash. Otherwise, the "
             "proposer can miss a chosen value."

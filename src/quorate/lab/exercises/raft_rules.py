@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
@@ -13,7 +14,7 @@ from quorate.consensus.raft.leader import Leader
 from quorate.consensus.raft.messages import RequestVote, RequestVoteResponse
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.consensus.raft.state import RaftState
-from quorate.lab.exercises.solution import BOOL, Instance, Solution
+from quorate.lab.exercises.solution import BOOL, Instance, Solution, SolutionError
 from quorate.lab.exercises.trial import Exercise, Trial, of_type
 from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.systems.raft import RaftLog
@@ -44,7 +45,9 @@ class _Leader(Leader):
         state = self.state
         for index in range(state.log.last_index, state.commit_index, -1):
             copies = sum(match_index >= index for match_index in self._match_indexes.values())
-            if self._rules.call("can_commit", state.log.term_at(index), state.term, copies, len(state.voters), returns=BOOL):
+            if self._rules.call(
+                "can_commit", state.log.term_at(index), state.term, copies, len(state.voters), returns=BOOL
+            ):
                 self._commit(index)
                 return
 
@@ -57,6 +60,8 @@ class _Replica(RaftReplica):
 
     def _can_grant_vote(self, sender: int, message: RequestVote) -> bool:
         state, term = self._state, message.term
+        if message.pre_vote and term <= state.term:
+            return False  # The candidate must learn the current term first. Pre-votes are no part of the exercise.
         # A pre-vote asks what the voter would do after entering the candidate's term.
         vote = None if term > state.term else state.voted_for
         voter = Node(state.node_id, max(term, state.term), vote, state.log.last_index, state.log.last_term)
@@ -64,9 +69,11 @@ class _Replica(RaftReplica):
         if not self._rules.call("can_vote", voter, candidate, returns=BOOL):
             return False
         # The replica cannot store such a vote, so it would never reach the checkers.
-        if not message.pre_vote and (term < voter.term or vote not in (None, sender)):
+        if term < voter.term or vote not in (None, sender):
             reason = f"is already in term {voter.term}" if term < voter.term else f"has voted for node {vote}"
-            raise Violation("one vote per term", f"node {voter.id} {reason}, but voted for node {sender} in term {term}")
+            raise Violation(
+                "one vote per term", f"node {voter.id} {reason}, but voted for node {sender} in term {term}"
+            )
         return True
 
     def _become_leader(self) -> None:
@@ -74,10 +81,10 @@ class _Replica(RaftReplica):
 
 
 class _Invariants(RaftInvariants):
-    """Reports a broken rule as a mistake, so that the run continues until an entry is lost.
+    """Reports a broken rule as a mistake, so that the run continues until the harm is visible.
 
-    An entry of an earlier term may be committed if no node without it can be elected, for example because every node has
-    it (Raft paper, section 5.4.2). The check "election restriction" decides that.
+    An entry of an earlier term may be committed if no node without it can be elected, for example because every node
+    has it (Raft paper, section 5.4.2). The check "election restriction" decides that.
     """
 
     def __init__(self, group: GroupInvariants, trial: Trial) -> None:
@@ -89,7 +96,7 @@ class _Invariants(RaftInvariants):
             try:
                 super().on_step(node, event, effects, status)
             except Violation as violation:
-                self._trial.on_mistake(violation)
+                self._trial.on_mistake(_spell_out_entries(violation))
 
     def _check_commit_before_noop(self, view: NodeView, leader_term: object, index: int) -> None:
         pass
@@ -101,14 +108,22 @@ class _Invariants(RaftInvariants):
 class _Raft(RaftLog):
     def __init__(self, trial: Trial, solution: Solution) -> None:
         super().__init__(trial, build=partial(_Replica, solution))
-        self._group_checker = self.create_harm_checker()
         self._rule_checker = _Invariants(self._group_checker, trial)
 
     def _step(self, node: int, event: Event) -> ReplicaStep:
         try:
             return super()._step(node, event)
+        except SolutionError:
+            raise
+        except Violation as violation:
+            raise _spell_out_entries(violation) from violation
         except AssertionError as error:
             raise Violation("replica assertion", f"an assertion failed on node {node}: {error}") from error
+
+
+def _spell_out_entries(violation: Violation) -> Violation:
+    """Replace the checkers' notation for an entry, which a student does not know."""
+    return Violation(violation.check, re.sub(r"(\d+)/(\d+) #\w{8}", r"[index \1, term \2]", violation.text))
 
 
 def _status(trial: Trial, node: int) -> Status:
@@ -216,8 +231,8 @@ def _schedules() -> Iterator[tuple[int, Callable[[Trial], None]]]:
     yield from ((3, partial(_return_with_longer_log, campaigns)) for campaigns in (True, False))
     yield from ((3, partial(_split_vote, *order)) for order in ((1, 3), (3, 1)))
     yield from ((3, script) for script in (_miss_entry, _delay_vote_request, _figure_8))
-    for seed in range(15):
-        yield (3 if seed < 12 else 5), partial(_change_leaders, seed)
+    for seed in range(10):
+        yield (3 if seed < 8 else 5), partial(_change_leaders, seed)
 
 
 def _finish(trial: Trial) -> None:
@@ -244,6 +259,11 @@ EXERCISE: Final = Exercise(
     _Raft,
     {
         **EXPLANATIONS,
+        "durable quorum": Text("An entry was committed before a majority had it, so it can be lost."),
+        "leader completeness": Text(
+            "The new leader lacks a committed entry, and will overwrite it. Either a voter misjudged which log is more "
+            "up to date, or a leader committed the entry while a node without it could still win an election."
+        ),
         "one vote per term": Text(
             "A node may vote only once, and only in its current term. Otherwise, two candidates can win the same term."
         ),

@@ -211,5 +211,7 @@ class Instance:
             shown = run(module, lambda: reprlib.repr(result), describe, line)
             raise self._solution.error(f"{describe()} must return {returns.description}, not {shown}", [line])
         if self._has_disk:
-            self.saved_disk = run(module, lambda: pickle.dumps(self._disk), lambda: f"saving the disk after {name}", line)
+            self.saved_disk = run(
+                module, lambda: pickle.dumps(self._disk), lambda: f"saving the disk after {name}", line
+            )
         return result

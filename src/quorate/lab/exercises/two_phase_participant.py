@@ -12,7 +12,14 @@ from quorate.lab.interactive.systems.two_phase_commit import BALANCE, TwoPhaseCo
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.textbook.two_phase_commit import Participant, ParticipantConfig, ParticipantState
-from quorate.lab.textbook.two_phase_commit.messages import Acknowledgement, Decision, Inquiry, Prepare, TransactionId, Vote
+from quorate.lab.textbook.two_phase_commit.messages import (
+    Acknowledgement,
+    Decision,
+    Inquiry,
+    Prepare,
+    TransactionId,
+    Vote,
+)
 from quorate.lab.textbook.two_phase_commit.records import Prepared, Resolved
 from quorate.lab.textbook.two_phase_commit.resource import OperationRejectedError
 

@@ -6,7 +6,7 @@ A message between the agents of one node arrives at once, without using the netw
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -84,7 +84,7 @@ class _Process:
 class SingleDecreePaxos(System):
     """Runs the textbook agents. A write makes a node propose its value."""
 
-    def __init__(self, run: Run, acceptor: type[Acceptor] = Acceptor) -> None:
+    def __init__(self, run: Run, acceptor: Callable[[tuple[NodeId, ...], bytes | None], Acceptor] = Acceptor) -> None:
         super().__init__(run)
         self._acceptor_class = AcceptsBelowPromise if KEEP_PROMISE.name in run.rules_off else acceptor
         self._proposer_class = IgnoresAcceptedValues if ADOPT_VALUE.name in run.rules_off else Proposer

@@ -6,7 +6,7 @@ account. A write such as `apple=30` charges it that price, so this participant v
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -83,7 +83,9 @@ class _Transaction(NamedTuple):
 class TwoPhaseCommit(System):
     """Runs the textbook coordinator and participants, each with a log on its disk."""
 
-    def __init__(self, run: Run, participant: type[Participant] = Participant) -> None:
+    def __init__(
+        self, run: Run, participant: Callable[[ParticipantConfig, ParticipantState, int], Participant] = Participant
+    ) -> None:
         super().__init__(run)
         if AWAIT_DECISION.name in run.rules_off:
             participant = CommitsImmediately
