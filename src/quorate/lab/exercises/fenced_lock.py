@@ -57,8 +57,9 @@ class FencedLock(System):
         if node in self._services:
             self._services[node].start()
 
-    def crash(self, node: int) -> None:
-        """Do nothing, because `start` replaces the reader's object."""
+    def crash(self, node: int) -> Text:
+        """Only explain the crash, because `start` replaces the reader's object."""
+        return Text("Node {node} ({name}) crashes, and keeps only its disk.", node=node, name=self.name(node))
 
     def write(self, node: int | None, value: str) -> Text:
         assert node is not None
