@@ -34,6 +34,7 @@ FAST_TESTS := -m 'not integration and not soak'
 .PHONY: help
 help:
 	@echo "make run          start a local three-node cluster (ARGS='--nodes 5' passes options to quorate up)"
+	@echo "make lab          open the laboratory, which shows the protocols in the browser"
 	@echo "make compile      compile the hot modules, which makes nodes faster; needs a C compiler"
 	@echo
 	@echo "make test         run the linters and the tests that need only Python (ARGS='-k lock' passes options to pytest)"
@@ -59,6 +60,10 @@ run: $(VENV)/.stamp-run
 	@$(BIN)/quorate compile --check >/dev/null 2>&1 || \
 		echo "For faster nodes, run 'make compile' (one to two minutes; needs a C compiler) and start again."
 	@exec $(BIN)/quorate up $(ARGS)
+
+.PHONY: lab
+lab: $(VENV)/.stamp-run
+	@exec $(BIN)/quorate lab $(ARGS)
 
 .PHONY: test
 test: $(VENV)/.stamp-dev

@@ -122,6 +122,7 @@ nav:
           - guides/console.md
       - Testing:
           - guides/testing.md
+          - guides/laboratory.md
           - guides/simulate.md
           - guides/simulate-your-code.md
           - guides/check-histories.md

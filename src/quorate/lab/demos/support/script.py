@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+import msgspec
+
 from quorate.lab.demos.api import Outcome
 from quorate.lab.interactive.actions import MAX_ACTIONS, parse_actions
 from quorate.lab.interactive.link import Link, Settings
@@ -29,7 +31,8 @@ class Script:
 
     def begin(self, caption: Text) -> None:
         """Start the part that is shown. The steps so far only set the scene."""
-        self.caption, self._frames = caption, [self.run.frame(caption)]
+        first = msgspec.structs.replace(self.run.frame(caption), sentence=Text("The scenario starts here."))
+        self.caption, self._frames = caption, [first]
         self._first_event, self._start_ms = len(self.run.trace.events), self.run.now_ms
 
     def do(self, actions: str) -> None:

@@ -1,0 +1,93 @@
+"""Tests `quorate lab` and its HTTP API with a real server process."""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.support.cli.runner import invoke_cli, spawn_cli
+
+
+@pytest.fixture(scope="module")
+def port() -> Iterator[int | None]:
+    with spawn_cli("", "lab", "--port", "0", "--no-browser") as server:
+        assert server.stdout is not None
+        yield urlsplit(server.stdout.readline().split()[-1]).port
+        server.send_signal(signal.SIGINT)
+        assert server.communicate(timeout=60)[1] == b""
+        assert server.returncode == 0
+
+
+def post(port: int, link: str, action: str = "", headers: dict[str, str] | None = None) -> tuple[int, str]:
+    with closing(HTTPConnection("127.0.0.1", port)) as connection:
+        body = json.dumps({"link": link, "action": action})
+        connection.request("POST", "/-/view", body, {"content-type": "application/json", **(headers or {})})
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+@pytest.mark.parametrize(
+    "link",
+    [
+        "protocol=zab&compare=multi-paxos&seed=7&actions=step:150,write,crash:1,step:50&at=180",
+        "protocol=crdt&compare=floodset&actions=write:1,write:2,step:60",
+        "scenario=raft&at=5",
+        "scenario=choosing&at=5",
+    ],
+)
+def test_server_and_command_line_give_the_same_digest(port: int, link: str) -> None:
+    view = json.loads(post(port, link, "step")[1])
+    result = invoke_cli("", "lab", "--replay", f"http://127.0.0.1:{port}/#{view['link']}")
+    assert (result.exit_code, result.output.splitlines()[-1]) == (0, f"Digest: {view['digest']}")
+
+
+def test_replay_explains_a_violation() -> None:
+    result = invoke_cli("", "lab", "--replay", "scenario=raft&broken=1")
+    assert result.exit_code == 1
+    assert "Violation: " in result.output
+
+
+@pytest.mark.parametrize(
+    ("link", "message"),
+    [
+        ("protocol=os.system", "unknown protocol"),
+        ("scenario=support.script", "unknown scenario"),
+        ("scenario=raft&seed=1", "unknown field 'seed'"),
+        ("nodes=8", "from 3 to 7"),
+        ("seed=-1", "seed must be a number"),
+        ("seed=1&seed=2", "twice"),
+        ("off=gravity", "unknown rule"),
+        ("actions=crash:6", "from 1 to 5"),
+        ("actions=write:1:<b>", "expected write"),
+        ("actions=drop:1:2", "no field 'compare'"),
+        ("actions=step:999999999", "at most 10,000 steps"),
+        ("actions=step&at=2", "from 0 to 1"),
+        pytest.param("actions=" + "heal," * 7_000, "at most 32,000 characters", id="oversized"),
+    ],
+)
+def test_invalid_link_gets_a_clear_error(port: int, link: str, message: str) -> None:
+    status, text = post(port, link)
+    assert (status, message in text) == (400, True)
+    result = invoke_cli("", "lab", link)
+    assert (result.exit_code, message in result.output) == (2, True)
+
+
+def test_other_origins_are_refused(port: int) -> None:
+    assert post(port, "", headers={"origin": f"http://127.0.0.1:{port}"})[0] == 200
+    for origin in ("http://example.com", "http://127.0.0.1:1", "null"):
+        assert post(port, "", headers={"origin": origin})[0] == 403
+    assert post(port, "", headers={"host": "example.com", "origin": "http://example.com"})[0] == 403
+    assert post(port, "", headers={"content-type": "text/plain"})[0] == 415
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.2", port))
+
+
+def test_port_in_use_gets_advice(port: int) -> None:
+    assert "it is in use. Choose another with --port" in invoke_cli("", "lab", "--port", str(port)).output
