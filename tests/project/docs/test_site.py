@@ -1,4 +1,4 @@
-"""Tests that the documentation site builds without warnings, and that its search finds the right pages."""
+"""Tests that the documentation site builds without warnings, that its players work, and that its search is useful."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, expect, sync_playwright
 
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
@@ -46,6 +46,37 @@ def browser() -> Iterator[Browser]:
 def test_links_to_code_lead_to_published_copies(site: Path) -> None:
     assert "source/src/quorate/" in (site / "concepts" / "raft" / "index.html").read_text(encoding="utf-8")
     assert (site / "source" / "src" / "quorate" / "consensus" / "raft").is_dir()
+
+
+def test_every_concepts_page_has_a_player_for_each_diagram(site: Path) -> None:
+    pages = [*site.glob("concepts/*/index.html"), *site.glob("zh/concepts/*/index.html")]
+    assert pages
+    for page in pages:
+        text = page.read_text(encoding="utf-8")
+        assert text.count('class="quorate-recording"') == text.count("/images/concepts/") >= 2, page
+
+
+@pytest.mark.parametrize(("directory", "explanation"), [("concepts", "overwritten"), ("zh/concepts", "覆盖")])
+def test_player_needs_no_server_and_follows_language_and_theme(
+    browser: Browser, site: Path, directory: str, explanation: str
+) -> None:
+    with browser.new_page(color_scheme="light") as page:
+        page.goto((site / directory / "leases" / "index.html").as_uri())
+        normal, broken = page.locator(".quorate-player").all()
+        expect(page.locator("img[src$='leases.svg']")).to_be_hidden()
+        for player in (normal, broken):
+            player.press("End")
+        expect(broken.get_by_role("alert")).to_contain_text(explanation)
+        expect(normal.get_by_role("alert")).to_have_count(0)
+        expect(normal).to_have_css("background-color", "rgb(255, 255, 255)")
+        page.get_by_title("Switch to dark mode").click()
+        expect(normal).not_to_have_css("background-color", "rgb(255, 255, 255)")
+
+
+def test_diagram_is_shown_without_javascript(browser: Browser, site_url: str) -> None:
+    with browser.new_page(java_script_enabled=False) as page:
+        page.goto(f"{site_url}concepts/leases/")
+        expect(page.locator("img[src$='leases.svg']")).to_be_visible()
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,10 @@ def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken:
     assert str(demo.summary).endswith("."), "the first line of the docstring must be a complete sentence"
     assert outcome.conclusion
     assert 0 < len(outcome.events) <= MAX_EVENTS
+    *earlier, last = outcome.frames
+    assert earlier
+    assert not any(frame.violation for frame in earlier)
+    assert (last.violation is not None) == broken
     again = demo.run(broken)
     assert (again.events, again.link) == (outcome.events, outcome.link)
     assert to_json([again.frames, again.conclusion]) == to_json([outcome.frames, outcome.conclusion])

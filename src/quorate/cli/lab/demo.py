@@ -43,7 +43,8 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     Runs the demo NAME, then prints a space-time diagram and a conclusion. In the diagram, each column is a node or a
     client, each arrow is a message, and time runs downward. Without NAME, lists the demos.
 
-    A demo needs no cluster and always gives the same result. The exit code is 0, also with --broken.
+    A demo needs no cluster and always gives the same result, with the same digest as in `quorate lab`. The exit code
+    is 0, also with --broken.
     """
     if name is None:
         if broken or svg is not None:
@@ -59,6 +60,8 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     click.echo()
     for line in str(outcome.conclusion).splitlines():
         click.echo(textwrap.fill(line, min(width, MAX_PROSE_WIDTH), break_on_hyphens=False))
+    link = f"'scenario={name}&broken=1'" if broken else name
+    click.echo(f"\nDigest: {outcome.digest()}\nStep through this run in the browser: quorate lab {link}")
     if svg is not None:
         svg.write_text(outcome.svg(), encoding="utf-8")
         click.echo(f"Saved the diagram to {svg}.", err=True)

@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from quorate.lab.interactive.link import Link
-from quorate.lab.player.frames import Frame
+from quorate.lab.interactive.session import Session
+from quorate.lab.player.frames import Frame, digest_of
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.tracing.diagram_svg import render_svg
 from quorate.lab.simulation.tracing.trace import TraceEvent
@@ -63,6 +64,15 @@ class Outcome:
 
     def link_at(self, frame_index: int) -> Link | None:
         return None if self.link is None else replace(self.link, at=self.link.at + frame_index)
+
+    def digest(self) -> str:
+        """Return the digest that the laboratory shows at the end of this run."""
+        if self.link is None:
+            return digest_of(self.frames)
+        session = Session(self.link.settings)
+        for action in self.link.actions:
+            session.apply(action)
+        return session.digest()
 
     def svg(self) -> str:
         """Return the diagram as a standalone SVG image."""

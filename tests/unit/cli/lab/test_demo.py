@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import pytest
@@ -27,8 +28,17 @@ def test_demo_prints_diagram_and_conclusion_and_saves_svg(options: tuple[str, ..
     outcome = load_demo("paxos").run(bool(options))
     assert result.exit_code == 0
     assert "node-1" in result.stdout.splitlines()[0]
-    assert " ".join(result.stdout.split()).endswith(" ".join(str(outcome.conclusion).split()))
+    assert " ".join(str(outcome.conclusion).split()) in " ".join(result.stdout.split())
     assert file.read_text(encoding="utf-8") == outcome.svg()
+
+
+@pytest.mark.parametrize("options", [(), ("--broken",)])
+@pytest.mark.parametrize("name", ["paxos", "logical-clocks"])
+def test_demo_ends_with_a_laboratory_command_that_gives_the_same_digest(name: str, options: tuple[str, ...]) -> None:
+    *_, digest, hint = demo(name, *options).stdout.splitlines()
+    replay = CliRunner().invoke(main, [*shlex.split(hint.partition(": quorate ")[2]), "--replay"])
+    assert digest.startswith("Digest: ")
+    assert replay.stdout.splitlines()[-1] == digest
 
 
 @pytest.mark.parametrize(
