@@ -57,11 +57,9 @@ def test_every_concepts_page_has_a_player_for_each_diagram(site: Path) -> None:
 
 
 @pytest.mark.parametrize(("directory", "explanation"), [("concepts", "overwritten"), ("zh/concepts", "覆盖")])
-def test_player_needs_no_server_and_follows_language_and_theme(
-    browser: Browser, site: Path, directory: str, explanation: str
-) -> None:
+def test_player_follows_language_and_theme(browser: Browser, site_url: str, directory: str, explanation: str) -> None:
     with browser.new_page(color_scheme="light") as page:
-        page.goto((site / directory / "leases" / "index.html").as_uri())
+        page.goto(f"{site_url}{directory}/leases/")
         normal, broken = page.locator(".quorate-player").all()
         expect(page.locator("img[src$='leases.svg']")).to_be_hidden()
         for player in (normal, broken):

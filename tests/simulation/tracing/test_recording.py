@@ -37,10 +37,12 @@ def test_selection_takes_roles_and_crashes_from_the_whole_trace() -> None:
     trace = Trace()
     trace.note("node-0", 0, "role", "group 1: leader in term 4, led by node 0")
     trace.note("node-0", 0, "role", "group 0: follower in term 2, led by node 1")
+    trace.note("node-0", 0, "commit", "group 1: 2 to 3 in term 4")
     trace.note("node-1", 0, "crash", "killed")
     trace.send("node-0", 1, "node-1", "Append 5")
     leader, crashed = frames_of(trace.events[-1:], history=trace.events)[0].nodes
     assert (str(leader.state.role), leader.state.term, crashed.is_up) == ("leader", "term 4", False)
+    assert str(leader.state.detail) == "group 1, commit index 3"
 
 
 def test_page_escapes_hostile_text() -> None:

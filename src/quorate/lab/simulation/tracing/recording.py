@@ -28,7 +28,8 @@ ROLE_VIEWS: Final = MappingProxyType(
     }
 )
 _ROLE: Final = re.compile(r"group ([0-9]{1,9}): (leader|candidate|follower) in ([^,]*)")
-"""Matches the role changes that `invariants.observer` traces."""
+_COMMIT: Final = re.compile(r"group ([0-9]{1,9}): (?:[0-9]+ to )?([0-9]+) in ")
+"""These match the role changes and commits that `invariants.observer` traces."""
 
 
 @dataclass(slots=True)
@@ -80,21 +81,33 @@ class _Place:
     is_up: bool = True
     clock: int = 0
     roles: dict[int, StateView] = field(default_factory=dict)
-    """By consensus group."""
+    commit_indexes: dict[int, str] = field(default_factory=dict)
+    """Both are by consensus group."""
+    latest_request: str = ""
 
     def apply(self, event: TraceEvent) -> None:
         self.clock = event.lamport
         if event.kind == "crash":
-            self.is_up, self.roles = False, {}
-        elif event.kind in ("start", "invoke"):  # A client that restarts has no start event.
+            self.is_up, self.roles, self.commit_indexes = False, {}, {}
+        elif event.kind == "start":
             self.is_up = True
+        elif event.kind in ("invoke", "return"):  # A client that restarts has no start event.
+            self.is_up, self.latest_request = True, truncate(printable(event.text), 2 * MAX_LABEL_WIDTH)
+        elif event.kind == "commit" and (match := _COMMIT.match(event.text)):
+            self.commit_indexes[int(match[1])] = match[2]
         elif event.kind == "role" and (match := _ROLE.match(event.text)):
-            group = Text("group {group}", group=match[1])
-            self.roles[int(match[1])] = replace(ROLE_VIEWS[match[2]], term=printable(match[3]), detail=group)
+            self.roles[int(match[1])] = replace(ROLE_VIEWS[match[2]], term=printable(match[3]))
 
     def state(self) -> StateView:
-        """Return the role in the first group that runs a service. Group 0 only holds the membership."""
-        return self.roles.get(min(self.roles.keys() - {0}, default=0), StateView())
+        """Return the state in the first group that runs a service. Group 0 only holds the membership."""
+        groups = self.roles.keys() | self.commit_indexes.keys()
+        if not groups:
+            return StateView(detail=self.latest_request)
+        group = min(groups - {0}, default=0)
+        detail = Text("group {group}", group=group)
+        if index := self.commit_indexes.get(group):
+            detail = Text("{group}, commit index {index}", group=detail, index=index)
+        return replace(self.roles.get(group, StateView()), detail=detail)
 
 
 class _FrameBuilder:
