@@ -1,8 +1,8 @@
 """The list of demos, and the interface that each demo implements.
 
-A demo is a module of this package or of `protocols` that defines `run(broken: bool) -> Outcome`. Its docstring explains the scenario, and
-`quorate demo` lists the first line. With `broken=True`, the demo runs the same scenario without the mechanism that it
-teaches. Demos are deterministic.
+A demo is a module of this package or of `protocols` that defines `run(broken: bool) -> Outcome`. Its docstring explains
+the scenario, and `quorate demo` lists the first line. With `broken=True`, the demo runs the same scenario without the
+mechanism that it teaches. Demos are deterministic.
 """
 
 from __future__ import annotations
