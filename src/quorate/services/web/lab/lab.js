@@ -86,12 +86,14 @@ function createRuns(view) {
 }
 
 function renderRuns(view, durationMs) {
+  // Some protocols do nothing before the first write.
+  const conclusion = view.length === 0 && !view.can_step ? t("first-write") : view.conclusion;
   view.frames.forEach((frame, run) => {
     const protocol = protocolsOf(view)[run];
     const isBroken = view.broken || protocol?.rules.some((rule) => view.settings.off.includes(rule.name));
     const title = make("h2", {}, say(protocol?.title ?? view.scenario), isBroken && make("span", { className: "bad" }, t("unsafe")));
     update(runs[run].heading, title, frame.statistics && statistics(frame.statistics));
-    runs[run].stage.show(frame, { language, durationMs, conclusion: view.conclusion, isPlaying: state.isPlaying });
+    runs[run].stage.show(frame, { language, durationMs, conclusion, isPlaying: state.isPlaying });
   });
 }
 
@@ -120,6 +122,7 @@ function render(durationMs = 0) {
 await applyPreferences();
 $("controls").append(controls.element);
 addEventListener("keydown", (event) => state.view && !$("menu").matches(":popover-open") && controls.onKey(event, KEYS));
+addEventListener("hashchange", () => $("menu").hidePopover());
 // After a click with the mouse, the space bar should play or pause instead of repeating the click.
 $("main").addEventListener("click", (event) => event.detail > 0 && event.target.closest("button")?.blur(), { capture: true });
 start({ render, durationMs: (before, after) => controls.durationMs(before, after) });

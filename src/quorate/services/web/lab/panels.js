@@ -59,7 +59,7 @@ export function renderSettings({ settings, scenario }) {
     button(t("new-run"), () => startRun()),
     menu("scenario", [["", t("free-run")], ...scenarios], (name) => (name ? open(`scenario=${name}`) : startRun())),
   );
-  for (const id of ["protocol", "compare", "nodes", "seed"]) $(id).value = settings?.[id] ?? "";
+  for (const id of ["protocol", "compare", "nodes", "seed"]) Object.assign($(id), { value: settings?.[id] ?? "", disabled: !settings && id !== "protocol" });
   $("scenario").value = scenario;
 }
 
@@ -108,7 +108,7 @@ const describeMessage = (message) => `${message.sender} → ${message.receiver} 
 function messagesPanel(view) {
   const item = (message, run) => {
     const label = [describeMessage(message), view.frames.length > 1 && make("span", { className: "quiet" }, ` ${say(protocolsOf(view)[run].title)}`)];
-    return make("li", { "data-key": `${run}:${message.id}` }, button(label, (event) => openMessageMenu(message, run, event.currentTarget), { disabled: !canAct(view) }));
+    return make("li", { "data-key": `${run}:${message.id}` }, button(label, (event) => openMessageMenu(message, run, event.currentTarget), { className: message.kind, disabled: !canAct(view) }));
   };
   const items = view.frames.flatMap((frame, run) => frame.messages.map((message) => item(message, run)));
   return make("ul", {}, items.length > 0 ? items : make("li", { className: "quiet" }, t("no-messages")));

@@ -45,7 +45,6 @@ globalThis.QuoratePlayer = (() => {
   const HEARTBEAT_STEP_MS = 110;
   const MOVE_MS = 600;
   const MAX_RING_NODES = 7;
-  const NUMBERED_NODE = /^node-\d+$/;
   const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
 
   /** Return a `Text | str` in one language. */
@@ -74,8 +73,10 @@ globalThis.QuoratePlayer = (() => {
   const icon = (path, className = "") => draw("svg", { class: `qp-icon ${className}`, viewBox: "0 0 16 16", "aria-hidden": true }, draw("path", { d: path }));
   const messageIcon = (kind) => icon(MESSAGE_SHAPES[kind], `qp-${kind}`);
   const appearance = (node) => `qp-${node.is_up ? node.state.emphasis : "crashed"}`;
+  /** Return a name that says more than the node's number, or "". */
+  const ownName = ({ name }) => (/^node-\d+$/.test(name) ? "" : name);
   /** Shorten "node-3" to "3", and "client-3" to "C3". */
-  const initials = ({ name }) => (NUMBERED_NODE.test(name) ? "" : name.charAt(0).toUpperCase()) + (/\d{1,2}$/.exec(name)?.[0] ?? "");
+  const initials = (node) => ownName(node).charAt(0).toUpperCase() + (/\d{1,2}$/.exec(node.name)?.[0] ?? "");
 
   // --- Geometry, in pixels. Nothing is scaled, so text is as readable on a phone as on a laptop. ---
 
@@ -84,7 +85,8 @@ globalThis.QuoratePlayer = (() => {
   const overlaps = (a, b) => a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height;
 
   /** Return the center of each node, and the side and width of its label, which faces away from the messages. */
-  function arrange(count, width, height) {
+  function arrange(nodes, width, height) {
+    const count = nodes.length;
     const isCrowded = count > MAX_RING_NODES;
     const hasSideLabels = isCrowded || width >= 440;
     const rows = Math.ceil(count / 2);
@@ -103,11 +105,12 @@ globalThis.QuoratePlayer = (() => {
       return high - low < 0.01 ? length / 2 : margin + ((values[index] - low) / (high - low)) * (length - 2 * margin);
     };
     const marginX = hasSideLabels ? Math.max(Math.min(122, width * 0.3), (width - 1.4 * height) / 2) : 48;
+    const nameHeight = nodes.some(ownName) ? 15 : 0;
     return points.map((_, index) => {
-      const [x, y] = [scale(xs, index, width, marginX), scale(ys, index, height, hasSideLabels ? 34 : 76)];
+      const [x, y] = [scale(xs, index, width, marginX), scale(ys, index, height, nameHeight + (hasSideLabels ? 34 : 76))];
       if (!hasSideLabels) return { x, y, side: ys[index] < 0.01 ? "above" : "below", room: 96 };
       const side = Math.abs(xs[index]) < 0.01 ? "top" : xs[index] < 0 ? "left" : "right";
-      return { x, y, side, room: Math.min(x, width - x, 200) - (isCrowded ? 22 : 32) };
+      return { x, y, side, room: Math.min(x, width - x, 200) - (isCrowded ? 25 : 32) };
     });
   }
 
@@ -155,6 +158,7 @@ globalThis.QuoratePlayer = (() => {
     show(frame, { language, durationMs = 0, conclusion = "", isPlaying = false }) {
       this.#frame = frame;
       this.#language = language;
+      this.#options.hasLogs ||= frame.nodes.some((node) => node.state.log.length > 0);
       this.#story.ariaLive = isPlaying ? "off" : "polite";
       this.element.classList.toggle("qp-violated", Boolean(frame.violation));
       this.element.classList.toggle("qp-crowded", frame.nodes.length > MAX_RING_NODES);
@@ -163,7 +167,7 @@ globalThis.QuoratePlayer = (() => {
       setText(this.#time, `${Math.round(frame.time_ms).toLocaleString("en")} ms`);
       setText(this.#sentence, this.#say(frame.sentence));
       this.#fill(this.#ending, [frame.violation, conclusion], () => this.#drawEnding(conclusion));
-      this.#fill(this.#legend, [], () => this.#drawLegend());
+      this.#fill(this.#legend, this.#options.hasLogs, () => this.#drawLegend());
       const logs = this.#logs;
       const followsEnd = logs.scrollLeft + logs.clientWidth >= logs.scrollWidth - 4;
       this.#fill(logs, frame.nodes.map((node) => [node.name, node.is_up, node.state]), () => this.#drawLogs());
@@ -207,7 +211,7 @@ globalThis.QuoratePlayer = (() => {
       const drawRow = (node) => {
         const entries = new Map(node.state.log.map((entry) => [entry.index, drawEntry(entry)]));
         const detail = this.#say(node.state.detail);
-        const heading = part("rowheader", "qp-owner", make("span", `qp-badge ${appearance(node)}`, initials(node)), make("span", "qp-detail", detail));
+        const heading = part("rowheader", "qp-owner", make("span", `qp-badge ${appearance(node)}`, initials(node)), make("span", "qp-detail", [ownName(node), detail].filter(Boolean).join(": ")));
         return part("row", "qp-row", describe(heading, `${node.name} ${detail}`), indexes.map((index) => entries.get(index) ?? part("cell", "qp-gap")));
       };
       const { hasLogs } = this.#options;
@@ -221,7 +225,7 @@ globalThis.QuoratePlayer = (() => {
       const size = [this.#network.clientWidth, this.#network.clientHeight];
       this.#size = String(size);
       this.#network.style.setProperty("--qp-move", `${moveMs}ms`);
-      const places = new Map(arrange(nodes.length, ...size).map((place, index) => [nodes[index].id, place]));
+      const places = new Map(arrange(nodes, ...size).map((place, index) => [nodes[index].id, place]));
       this.#longestTimeoutMs = Math.max(this.#longestTimeoutMs, ...nodes.map((node) => node.timeout_ms ?? 0));
       for (const [id, element] of this.#nodes) {
         if (places.has(id)) continue;
@@ -257,7 +261,8 @@ globalThis.QuoratePlayer = (() => {
       timer.style.strokeDashoffset = 1 - (node.timeout_ms ?? 0) / this.#longestTimeoutMs;
 
       const [role, term] = [node.is_up ? node.state.role : WORDS.crashed, node.state.term].map(this.#say);
-      const heading = NUMBERED_NODE.test(node.name) ? [role || node.name, term] : [node.name, [role, term].filter(Boolean).join(", ")];
+      const heading = [role ? ownName(node) : node.name, role, term].filter(Boolean);
+      if (this.#frame.nodes.length > MAX_RING_NODES) heading.push(heading.splice(1).join(", "));
       const lines = [...heading, `${this.#say(WORDS.clock)} ${node.clock}`];
       label.className = `qp-label qp-${place.side} ${appearance(node)}`;
       label.style.maxWidth = `${place.room}px`;
@@ -274,15 +279,20 @@ globalThis.QuoratePlayer = (() => {
     #drawMessages(places, moveMs) {
       const { onMessage } = this.#options;
       const previous = this.#messages;
-      const dots = [];
+      const area = this.#network.getBoundingClientRect();
+      const nodeBoxes = [...this.#network.querySelectorAll(".qp-disc, .qp-label")]
+        .map((element) => element.getBoundingClientRect())
+        .map(({ x, y, width, height }) => ({ x: x - area.x, y: y - area.y, width, height }));
+      const taken = [...nodeBoxes];
       // A response leaves after the message that caused it has arrived.
       const delay = previous.has(this.#frame.delivered) ? moveMs / 2 : 0;
       this.#messages = new Map();
       for (const message of this.#frame.messages) {
         const [from, to] = [places.get(message.sender), places.get(message.receiver)];
-        const lanes = [0, -1, 1, -2].map((lane) => pointOnLink(from, to, message.progress, lane));
-        const point = lanes.find((each) => !dots.some((dot) => overlaps(dot, boxAround(each, 10)))) ?? lanes[0];
-        dots.push(boxAround(point, 14));
+        const lanes = [0, -1, 1, -2, 2, -3].map((lane) => pointOnLink(from, to, message.progress, lane));
+        const avoiding = (boxes) => lanes.find((each) => !boxes.some((box) => overlaps(box, boxAround(each, 10))));
+        const point = avoiding(taken) ?? avoiding(nodeBoxes) ?? lanes[0];
+        taken.push(boxAround(point, 14));
         const element = previous.get(message.id)?.element ?? make(onMessage ? "button" : "div", "qp-message", messageIcon(message.kind), make("span", "qp-tag"));
         element.style.translate = translation(point);
         element.firstChild.style.rotate = message.kind === "rejection" ? "" : `${point.angle}rad`;
@@ -301,14 +311,11 @@ globalThis.QuoratePlayer = (() => {
         if (moveMs) element.animate([end], { duration: moveMs * 0.6, easing: "ease-in", fill: "forwards" }).onfinish = () => element.remove();
         else element.remove();
       }
-      this.#placeTags(dots);
+      this.#placeTags(area, taken);
     }
 
     /** Put each message's label where it covers nothing. A label without such a place appears on hover. */
-    #placeTags(dots) {
-      const area = this.#network.getBoundingClientRect();
-      const nodeBoxes = [...this.#network.querySelectorAll(".qp-disc, .qp-label")].map((element) => element.getBoundingClientRect());
-      const taken = [...dots, ...nodeBoxes.map(({ x, y, width, height }) => ({ x: x - area.x, y: y - area.y, width, height }))];
+    #placeTags(area, taken) {
       const isFree = (box) => box.x >= 0 && box.y >= 0 && box.x + box.width <= area.width && box.y + box.height <= area.height && !taken.some((each) => overlaps(each, box));
       const tags = [...this.#messages.values()].map((each) => ({ ...each, width: each.element.lastChild.offsetWidth }));
       for (const { message, element, point, width } of tags) {
