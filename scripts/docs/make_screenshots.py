@@ -222,7 +222,18 @@ async def take_shop_screenshot(directory: Path) -> None:
 class Animation:
     """Operates the laboratory, and collects pictures of it for a GIF."""
 
-    PICTURE_MS = 70
+    PICTURE_MS = 110
+    PRESS = """async (name) => {
+      const count = () => document.querySelectorAll(".qp-message:not([inert]) > svg:not(.qp-heartbeat)").length;
+      const now = () => parseInt(document.querySelector(".qp-time").textContent.replace(",", ""));
+      document.getAnimations().forEach((each) => each.finish());
+      const [countBefore, before] = [count(), now()];
+      [...document.querySelectorAll("button")].find((each) => (each.ariaLabel ?? each.textContent) === name).click();
+      while (document.querySelector("main").ariaBusy === "true") await new Promise((done) => setTimeout(done, 10));
+      if (count() > countBefore + 1) return [600];
+      return !count() || now() === before ? [] : now() > before + 3 ? [220, 300, 380, 600] : [600];
+    }"""
+    """Presses a button, and returns the times in its animation that are worth a picture. Heartbeats get none."""
 
     def __init__(self, page: Page) -> None:
         self._page = page
@@ -230,29 +241,25 @@ class Animation:
         self._durations_ms: list[int] = []
 
     async def press(self, button: str, hold_ms: int = 0) -> None:
-        """Press a button and record the movement, unless the step only concerns heartbeats."""
-        page, messages = self._page, self._page.locator(".qp-message > svg:not(.qp-heartbeat)")
-        time_before, count_before = await page.inner_text(".qp-time"), await messages.count()
-        await page.get_by_role("button", name=button, exact=True).dispatch_event("click")
-        await page.wait_for_selector("main[aria-busy=false]")
-        count = await messages.count()
-        if count and (count > count_before + 1 or await page.inner_text(".qp-time") != time_before):
-            for time_ms in (200, 300, 400):
-                await page.evaluate("ms => document.getAnimations().forEach(each => each.currentTime = ms)", time_ms)
-                await self._capture(self.PICTURE_MS)
-        await page.evaluate("document.getAnimations().forEach(each => each.finish())")
-        await page.wait_for_function("() => !document.querySelector('.qp-message[inert]')")
-        if count or hold_ms:
-            await self._capture(hold_ms or self.PICTURE_MS)
+        for time_ms in await self._page.evaluate(self.PRESS, button):
+            await self._capture(self.PICTURE_MS, time_ms)
+        if hold_ms:
+            await self._capture(hold_ms)
 
     async def step_until(self, selector: str, count: int = 1, hold_ms: int = 1600) -> None:
         while await self._page.locator(selector).count() < count:
             await self.press("Step")
         await self._capture(hold_ms)
 
-    async def _capture(self, duration_ms: int) -> None:
-        picture = await self._page.screenshot(clip=await self._page.locator("#runs").bounding_box())
-        self._pictures.append(Image.open(io.BytesIO(picture)).convert("RGB"))
+    async def _capture(self, duration_ms: int, time_ms: int = 600) -> None:
+        area = await self._page.evaluate(
+            """ms => {
+              document.getAnimations().forEach((each) => (each.currentTime = ms));
+              return document.querySelector("#runs").getBoundingClientRect().toJSON();
+            }""",
+            time_ms,
+        )
+        self._pictures.append(Image.open(io.BytesIO(await self._page.screenshot(clip=area))).convert("RGB"))
         self._durations_ms.append(duration_ms)
 
     def save(self, path: Path) -> None:
@@ -262,7 +269,7 @@ class Animation:
         sheet = Image.new("RGB", (width, height * len(samples)))
         for index, picture in enumerate(samples):
             sheet.paste(picture, (0, index * height))
-        palette = sheet.quantize(31, Image.Quantize.MAXCOVERAGE, kmeans=1)
+        palette = sheet.quantize(63, Image.Quantize.MAXCOVERAGE)
         first, *others = (each.quantize(palette=palette, dither=Image.Dither.NONE) for each in self._pictures)
         first.save(path, save_all=True, append_images=others, duration=self._durations_ms, loop=0, optimize=True)
 
@@ -273,11 +280,13 @@ async def record_laboratory(directory: Path) -> None:
     url = await server.start(0)
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox", "--disable-lcd-text"]
+            executable_path=CHROMIUM, args=["--no-sandbox", "--disable-gpu", "--disable-lcd-text"]
         )
-        page = await browser.new_page(viewport={"width": 940, "height": 800}, locale="en-GB", bypass_csp=True)
+        page = await browser.new_page(viewport={"width": 940, "height": 760}, locale="en-GB", bypass_csp=True)
         await page.goto(f"{url}#{LAB_LINK}")
-        await page.add_style_tag(content="#runs { padding: 6px 12px 12px; }")
+        await page.add_style_tag(
+            content="#runs { padding: 6px 12px 12px; } #panels, .qp-message[inert] { display: none; }"
+        )
         # Stop the animation clock, so that the pictures do not depend on the speed of this machine.
         await (await page.context.new_cdp_session(page)).send("Animation.setPlaybackRate", {"playbackRate": 0})
         animation = Animation(page)

@@ -19,7 +19,7 @@ from quorate.lab.player.text import to_json
 from tests.support.programs import require_program
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page, Route, ViewportSize
+    from playwright.sync_api import Page, Route, ViewportSize
 
 pytestmark = pytest.mark.needs("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
@@ -28,7 +28,8 @@ PHONE: ViewportSize = {"width": 375, "height": 740}
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
 FIND_LAYOUT_PROBLEMS = """() => {
   const parts = [...document.querySelectorAll(".qp-disc, .qp-label, .qp-tag:not(.qp-covered)")];
-  const overlap = (a, b) => a.left + 1 < b.right && b.left + 1 < a.right && a.top + 1 < b.bottom && b.top + 1 < a.bottom;
+  const overlap = (a, b) =>
+    a.left + 1 < b.right && b.left + 1 < a.right && a.top + 1 < b.bottom && b.top + 1 < a.bottom;
   const problems = parts.flatMap((a, index) => parts.slice(index + 1)
     .filter((b) => overlap(a.getBoundingClientRect(), b.getBoundingClientRect()))
     .map((b) => `${a.textContent} overlaps ${b.textContent}`));
@@ -48,27 +49,37 @@ def url() -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
+def errors() -> list[object]:
+    """Collect the script errors, and the attempts to reach another server."""
+    return []
+
+
+@pytest.fixture(scope="module")
+def window(url: str, errors: list[object]) -> Iterator[Page]:
+    """Open one window for all tests, because opening it costs more than most of them."""
     with playwright.sync_playwright() as driver:
-        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=["--no-sandbox"])
-        yield browser
+        arguments = ["--no-sandbox", "--disable-gpu"]
+        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=arguments)
+        page = browser.new_page(locale="en-GB", permissions=["clipboard-read", "clipboard-write"])
+        page.set_default_timeout(90_000)
+        page.on("pageerror", errors.append)
+        page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
+        page.on("console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None)
+        yield page
         browser.close()
 
 
 @pytest.fixture
-def page(browser: Browser, url: str) -> Iterator[Page]:
-    """Open the laboratory, and fail the test after a script error or an attempt to reach another server."""
-    permissions = ["clipboard-read", "clipboard-write"]
-    page = browser.new_page(locale="en-GB", viewport=LAPTOP, reduced_motion="reduce", permissions=permissions)
-    page.set_default_timeout(90_000)
-    errors: list[object] = []
-    page.on("pageerror", errors.append)
-    page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
-    page.on("console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None)
-    page.goto(url)
-    settle(page)
-    yield page
-    page.close()
+def page(window: Page, url: str, errors: list[object]) -> Iterator[Page]:
+    """Load the laboratory afresh."""
+    errors.clear()
+    window.set_viewport_size(LAPTOP)
+    window.emulate_media(reduced_motion="reduce")
+    window.goto(url)
+    settle(window)
+    yield window
+    window.unroute_all()
+    window.evaluate("localStorage.clear()")
     assert not errors
 
 
@@ -103,7 +114,8 @@ def replayed_digest(link: str) -> str:
 
 def test_every_scenario_plays_to_its_end_and_its_broken_run_shows_a_violation(page: Page) -> None:
     assert page.locator("#scenario option").count() == len(DEMO_NAMES) + 1
-    # Skip the pauses between steps.
+    # Skip the pauses between steps, and the painting of the stage, which is below such a low window.
+    page.set_viewport_size({**LAPTOP, "height": 100})
     page.evaluate("() => { QuoratePlayer.Controls.prototype.durationMs = () => 0 }")
     for name in DEMO_NAMES:
         page.select_option("#scenario", name)
@@ -118,6 +130,7 @@ def test_every_scenario_plays_to_its_end_and_its_broken_run_shows_a_violation(pa
 
 def test_controls_build_a_link_that_replays_with_the_same_digest_also_after_a_rewind(page: Page) -> None:
     page.select_option("#nodes", "4")
+    settle(page)
     page.fill("#seed", "7")
     press(page, "Enter")
     page.get_by_role("switch", name="Hold timers").click()

@@ -104,11 +104,11 @@ globalThis.QuoratePlayer = (() => {
       const [low, high] = [Math.min(...values), Math.max(...values)];
       return high - low < 0.01 ? length / 2 : margin + ((values[index] - low) / (high - low)) * (length - 2 * margin);
     };
-    const marginX = hasSideLabels ? Math.max(Math.min(122, width * 0.3), (width - 1.4 * height) / 2) : 48;
+    const marginX = hasSideLabels ? Math.max(Math.min(132, width * 0.3), (width - 1.4 * height) / 2) : 50;
     const nameHeight = nodes.some(ownName) ? 15 : 0;
     return points.map((_, index) => {
       const [x, y] = [scale(xs, index, width, marginX), scale(ys, index, height, nameHeight + (hasSideLabels ? 34 : 76))];
-      if (!hasSideLabels) return { x, y, side: ys[index] < 0.01 ? "above" : "below", room: 96 };
+      if (!hasSideLabels) return { x, y, side: ys[index] < 0.01 ? "above" : "below", room: 100 };
       const side = Math.abs(xs[index]) < 0.01 ? "top" : xs[index] < 0 ? "left" : "right";
       return { x, y, side, room: Math.min(x, width - x, 200) - (isCrowded ? 25 : 32) };
     });
