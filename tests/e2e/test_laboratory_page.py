@@ -184,6 +184,24 @@ def test_keyboard_controls_the_run(page: Page) -> None:
     click(page, "Pause")
 
 
+def test_typed_values_cause_a_removal_and_a_no_vote(page: Page) -> None:
+    value = page.get_by_role("textbox", name="Value")
+    paste(page, "protocol=crdt&actions=write:2:tea")
+    value.fill("tea")
+    click(page, "Step")
+    click(page, "Write to node 2")
+    assert "removes it" in page.inner_text(".qp-sentence")
+
+    paste(page, "protocol=two-phase-commit&nodes=3")
+    assert "apple=30" in page.inner_text("#actions")
+    for text in ("3", "a,heal", "apple=30"):  # The first two are invalid, and must not become other actions.
+        value.fill(text)
+        press(page, "Enter")
+    press(page, "w")
+    wait_for_link(page, "actions=write:apple%3D30,write$")
+    assert "votes no" in CliRunner().invoke(lab, ["--replay", f"{page.url},step:9"]).output
+
+
 def test_playing_moves_messages_but_not_the_layout(page: Page) -> None:
     paste(page, "nodes=3&actions=timeout:1")
     page.evaluate("() => { ontransitionrun = ({ target }) => (window.hasMoved ||= target.matches('.qp-message')) }")

@@ -52,6 +52,7 @@ class ProtocolInfo(msgspec.Struct, frozen=True):
     title: Text | str
     fault_model: Text
     rules: Sequence[Rule]
+    write_hint: Text | str
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -169,7 +170,10 @@ class LabServer:
         self._laboratory = Laboratory()
         # Some demos run the simulator, which needs a thread without an event loop, and one run at a time.
         self._thread = ThreadPoolExecutor(1)
-        protocols = [ProtocolInfo(each.name, each.title, each.fault_model, each.rules) for each in PROTOCOLS.values()]
+        protocols = [
+            ProtocolInfo(each.name, each.title, each.fault_model, each.rules, each.write_hint)
+            for each in PROTOCOLS.values()
+        ]
         catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES})
         self._pages = {**load_page("lab", "player"), "/-/catalog": _json_response(catalog)}
         options = HttpOptions(max_connections=64, max_body_bytes=4 * MAX_LINK_LENGTH, keep_alive_s=60)

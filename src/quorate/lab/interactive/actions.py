@@ -15,7 +15,7 @@ _MESSAGE: Final = ":[0-9]{1,7}(:[12])?"
 SYNTAX: Final = MappingProxyType(
     {
         "step": ("step[:COUNT]", "(:[1-9][0-9]{0,8})?"),
-        "write": ("write[:NODE[:VALUE]]", f"({_NODE}(:[A-Za-z][A-Za-z0-9=_-]{{0,11}})?)?"),
+        "write": ("write[:NODE][:VALUE]", f"({_NODE})?(:[A-Za-z][A-Za-z0-9=_-]{{0,11}})?"),
         **{name: (f"{name}:NODE", _NODE) for name in ("crash", "restart", "timeout")},
         "partition": ("partition:NODE[:NODE...]", f"({_NODE}){{1,6}}"),
         **{name: (name, "") for name in ("heal", "hold-timers", "release-timers")},
@@ -57,7 +57,7 @@ def parse_actions(text: str, node_count: int) -> tuple[Action, ...]:
         usage, pattern = SYNTAX[name]
         if re.fullmatch(pattern, word.removeprefix(name)) is None:
             raise InvalidLink(f"invalid action {word[:40]!r}: expected {usage}")
-        value = arguments.pop() if name == "write" and len(arguments) == 2 else ""
+        value = arguments.pop() if arguments and not arguments[-1].isdecimal() else ""
         action, count = Action(name, tuple(map(int, arguments)), value), 1
         if name == "step":
             action, count = STEP, max(action.numbers, default=1)

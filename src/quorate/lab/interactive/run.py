@@ -109,6 +109,8 @@ class LabProtocol:
     """What a violation means, by the name of its check."""
     unsafe_actions: Collection[str] = ()
     """The actions that are outside the fault model, and may cause a violation although all rules are on."""
+    write_hint: Text | str = ""
+    """Tells the reader which values have a special effect."""
 
 
 @dataclass(slots=True)

@@ -185,10 +185,7 @@ def _format_elements(state: crdt.State) -> str:
 CRDT: Final = LabProtocol(
     "crdt",
     Text("CRDT replication"),
-    Text(
-        "Every running node accepts writes under any crashes and network faults, so replicas can differ for a while. "
-        "A write adds a value to a set, or removes it if the node has it."
-    ),
+    Text("Every running node accepts writes under any crashes and network faults, so replicas can differ for a while."),
     ReplicatedSet,
     (REMEMBER_REMOVALS,),
     {
@@ -197,4 +194,5 @@ CRDT: Final = LabProtocol(
             "so replicas with the same updates can differ."
         )
     },
+    write_hint=Text("A write adds its value to a set. To remove a value, write it to a node that has it."),
 )

@@ -324,4 +324,7 @@ TWO_PHASE_COMMIT: Final = LabProtocol(
     TwoPhaseCommit,
     (AWAIT_DECISION, BLOCK_IN_DOUBT),
     {"agreement": Text("One node has committed a transaction that another has aborted, so it is not atomic.")},
+    write_hint=Text(
+        "The last node starts with a balance of {balance}, so it votes no to the value apple=30.", balance=BALANCE
+    ),
 )

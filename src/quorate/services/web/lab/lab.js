@@ -1,7 +1,7 @@
 // The laboratory's entry point: draws the server's view with the player, and handles the keyboard.
 
 import { $, make, update } from "./base.js";
-import { button, openMessageMenu, openNodeMenu, panels, protocolsOf, renderSettings, say, toggleTimers } from "./panels.js";
+import { button, openMessageMenu, openNodeMenu, panels, protocolsOf, renderSettings, say, toggleTimers, write } from "./panels.js";
 import { applyPreferences, preferenceControls } from "./preferences.js";
 import { act, back, hasViolation, isBusy, open, pause, seek, start, state, step, togglePlay } from "./session.js";
 import { duration, language, number, t } from "./words.js";
@@ -9,7 +9,7 @@ import { duration, language, number, t } from "./words.js";
 const COPY_NOTICE_MS = 2500;
 const SHORTCUTS = { play: ["Space", "K"], step: ["←", "→"], seek: ["Home", "End"], speed: ["-", "+"], write: ["W"], node: ["1–7"], message: ["M"], heal: ["H"], timers: ["T"], copy: ["C"], help: ["?"] };
 const KEYS = {
-  w: () => act("write"),
+  w: () => write(),
   h: () => act("heal"),
   t: toggleTimers,
   m: () => (pause(), document.querySelector("#messages button")?.focus()),

@@ -6,6 +6,7 @@ import { language, t } from "./words.js";
 
 const NODE_COUNTS = [3, 4, 5, 6, 7];
 const MAX_SEED = 999_999_999;
+const VALUE_PATTERN = "[A-Za-z][A-Za-z0-9=_\\-]{0,11}";
 const MESSAGE_ACTIONS = ["deliver", "drop", "delay", "duplicate"];
 /** Each action on a node, and whether it has an effect on that node. */
 const NODE_ACTIONS = {
@@ -25,7 +26,17 @@ const canAct = (view) => Boolean(view.settings) && !hasViolation(view);
 const toggle = (label, isOn, onclick, properties = {}) => button(label, onclick, { role: "switch", "aria-checked": String(isOn), ...properties });
 const toggled = (items, item) => (items.includes(item) ? items.filter((each) => each !== item) : [...items, item]);
 
+/** Submit the typed value, and clear its field. The server chooses a missing node or value. */
+export function write(node) {
+  const field = $("value");
+  if (!field?.reportValidity()) return;
+  act(["write", node, field.value].filter(Boolean).join(":"));
+  field.value = "";
+  field.blur(); // The keyboard shortcuts do not work inside the field.
+}
+
 function actOnNode(name, id) {
+  if (name === "write") return write(id);
   if (name !== "partition") return act(`${name}:${id}`);
   act(({ frames: [{ nodes }] }) => {
     const isolated = toggled(nodes.filter((node) => node.side).map((node) => node.id), id);
@@ -94,10 +105,14 @@ function actionsPanel(view) {
     const properties = { title, "aria-label": title, "aria-pressed": name === "partition" && String(node.side !== 0), className: NODE_ACTIONS[name](node) ? "" : "dimmed" };
     return button(node.id, () => actOnNode(name, node.id), properties);
   };
+  const onkeydown = (event) => event.key === "Enter" && !event.isComposing && write();
+  const value = make("input", { id: "value", pattern: VALUE_PATTERN, placeholder: t("value.placeholder"), title: t("value.title"), autocomplete: "off", autocapitalize: "off", onkeydown });
   return make(
     "fieldset",
     { disabled: !canAct(view) },
-    make("div", { className: "pair" }, button(t("write"), () => act("write"), { className: "main" }), button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" })),
+    make("label", { className: "per-node" }, make("span", {}, t("value")), value),
+    [...new Set(protocolsOf(view))].map(({ write_hint }) => write_hint !== "" && make("p", { className: "quiet" }, say(write_hint))),
+    make("div", { className: "pair" }, button(t("write"), () => write(), { className: "main" }), button(t("heal"), () => act("heal"), { className: nodes.some((node) => node.side) ? "" : "dimmed" })),
     Object.keys(NODE_ACTIONS).map((name) => make("div", { className: "per-node" }, make("span", {}, t(`action.${name}`)), nodes.map((node) => nodeButton(name, node)))),
     toggle(t("hold-timers"), view.timers_held, toggleTimers, { title: t("hold-timers.title") }),
   );
