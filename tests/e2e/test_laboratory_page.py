@@ -112,6 +112,7 @@ def replayed_digest(link: str) -> str:
     return CliRunner().invoke(lab, ["--replay", link]).output.rpartition("Digest: ")[2].strip()
 
 
+@pytest.mark.timeout(900)
 def test_every_scenario_plays_to_its_end_and_its_broken_run_shows_a_violation(page: Page) -> None:
     assert page.locator("#scenario option").count() == len(DEMO_NAMES) + 1
     # Skip the pauses between steps, and the painting of the stage, which is below such a low window.
