@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
@@ -97,6 +97,11 @@ class Laboratory:
     def __init__(self) -> None:
         self._sessions: deque[Session] = deque(maxlen=CACHED_SESSIONS)
         self._outcomes: dict[tuple[str, bool], Outcome] = {}
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Make a replay in another thread raise `CancelledError`, because the longest ones take seconds."""
+        self._is_closed = True
 
     def view(self, link: str, action: str = "") -> View:
         """Return the view for the fields of a `ViewRequest`. Raises `InvalidLink`."""
@@ -129,6 +134,8 @@ class Laboratory:
         else:
             session = Session(link.settings)
         for action in actions[len(session.actions) :]:
+            if self._is_closed:
+                raise CancelledError
             session.apply(action)
         self._sessions.append(session)
         return session
@@ -186,6 +193,7 @@ class LabServer:
 
     async def stop(self) -> None:
         await self._server.stop()
+        self._laboratory.close()
         self._thread.shutdown(cancel_futures=True)
 
     def _handle(self, request: Request) -> HandlerResult:

@@ -9,12 +9,15 @@ import os
 import sys
 import threading
 import webbrowser
+from collections.abc import Mapping, Sequence
 from urllib.parse import urlencode
 
 import click
 
 from quorate.lab.interactive.actions import InvalidLink
-from quorate.lab.interactive.link import split_fields
+from quorate.lab.interactive.link import Link, parse_link, split_fields
+from quorate.lab.interactive.session import Session
+from quorate.lab.player.frames import Frame
 from quorate.lab.server import Laboratory, LabServer
 
 DEFAULT_PORT = 7420
@@ -60,20 +63,36 @@ def lab(link: str, port: int, no_browser: bool, replay: bool) -> None:
 
 def _replay(link: str) -> int:
     """Print each step up to the link's position, or to the end if it has none. Return the exit code."""
-    laboratory, fields = Laboratory(), split_fields(link)
-    target = laboratory.view(link)
-    view = laboratory.view(urlencode({**fields, "at": 0}, safe=":,"))
-    while view.at < (target.at if "at" in fields else target.length):
-        previous, view = view, laboratory.view(view.link, "step")
-        for index, frame in enumerate(view.frames):
-            if frame.sentence is not previous.frames[index].sentence or len(view.frames) == 1:
-                name = f"{view.settings.protocols[index]}: " if view.settings and view.settings.compare else ""
-                click.echo(f"{view.at:4} {frame.time_ms:6.0f} ms  {name}{frame.sentence}")
-    violations = [frame.violation for frame in view.frames if frame.violation is not None]
+    fields = split_fields(link)
+    frames, digest = _replay_scenario(fields) if "scenario" in fields else _replay_actions(parse_link(fields))
+    violations = [frame.violation for frame in frames if frame.violation is not None]
     for violation in violations:
         click.echo(f"Violation: {violation.explanation}\n{violation.report}".strip())
-    click.echo(f"Digest: {view.digest}")
+    click.echo(f"Digest: {digest}")
     return 1 if violations else 0
+
+
+def _replay_scenario(fields: Mapping[str, str]) -> tuple[Sequence[Frame], str]:
+    laboratory = Laboratory()
+    view = laboratory.view(urlencode(fields))
+    for at in range(1, (view.at if "at" in fields else view.length) + 1):
+        view = laboratory.view(urlencode({**fields, "at": at}))
+        _print_step(at, view.frames[0].time_ms, str(view.frames[0].sentence))
+    return view.frames, view.digest
+
+
+def _replay_actions(link: Link) -> tuple[Sequence[Frame], str]:
+    """Use a session directly, because a view of each step would take minutes for a long run."""
+    session = Session(link.settings)
+    for at, action in enumerate(link.actions[: link.at], 1):
+        for run in session.apply(action):
+            name = f"{run.protocol.name}: " if link.settings.compare else ""
+            _print_step(at, run.now_ms, f"{name}{run.sentence}")
+    return [run.frame() for run in session.runs], session.digest()
+
+
+def _print_step(at: int, time_ms: float, sentence: str) -> None:
+    click.echo(f"{at:4} {time_ms:6.0f} ms  {sentence}")
 
 
 def _has_display() -> bool:

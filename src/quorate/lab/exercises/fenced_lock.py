@@ -15,7 +15,7 @@ from typing import Final, Literal
 from quorate.lab.checking.serializability import RecordedTransaction, find_cycle
 from quorate.lab.exercises.solution import BOOL, Instance, ReturnType, Solution
 from quorate.lab.exercises.trial import Exercise, Trial
-from quorate.lab.interactive.run import System
+from quorate.lab.interactive.run import System, Write
 from quorate.lab.player.frames import EntryView, MessageKind, StateView
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
@@ -61,7 +61,7 @@ class FencedLock(System):
         """Only explain the crash, because `start` replaces the reader's object."""
         return Text("Node {node} ({name}) crashes, and keeps only its disk.", node=node, name=self.name(node))
 
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         assert node is not None
         if self._lease is not None or LOCK in self.run.crashed:
             return Text("{client} cannot acquire the lock now.", client=self.name(node))
@@ -97,7 +97,7 @@ class FencedLock(System):
             self._send(STORAGE, client, replace(request, name="refused"), "rejection")
             return Text("The storage refuses {client}'s token {token}.", client=name, token=request.token)
         if is_write:
-            self._store(request)
+            self.run.check(self._store, request)
         else:
             self._holders[request.grant] = replace(holder, reads={"document": len(self._edits)})
         self._send(STORAGE, client, replace(request, name="ok", document=self._document), "response")

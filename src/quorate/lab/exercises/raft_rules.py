@@ -14,11 +14,10 @@ from quorate.consensus.raft.leader import Leader
 from quorate.consensus.raft.messages import RequestVote, RequestVoteResponse
 from quorate.consensus.raft.replica import RaftReplica
 from quorate.consensus.raft.state import RaftState
-from quorate.lab.exercises.solution import BOOL, Instance, Solution, SolutionError
+from quorate.lab.exercises.solution import BOOL, Instance, Solution
 from quorate.lab.exercises.trial import Exercise, Trial, of_type
 from quorate.lab.interactive.run import Envelope
 from quorate.lab.interactive.systems.raft import RaftLog
-from quorate.lab.interactive.systems.replica_step import ReplicaStep
 from quorate.lab.interactive.systems.replicated_log import EXPLANATIONS
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView
@@ -108,17 +107,13 @@ class _Invariants(RaftInvariants):
 class _Raft(RaftLog):
     def __init__(self, trial: Trial, solution: Solution) -> None:
         super().__init__(trial, build=partial(_Replica, solution))
-        self._rule_checker = _Invariants(self._group_checker, trial)
+        self.rule_checker = _Invariants(self.group_checker, trial)
 
-    def _step(self, node: int, event: Event) -> ReplicaStep:
+    def check_step(self, node: int, event: Event, effects: Effects) -> None:
         try:
-            return super()._step(node, event)
-        except SolutionError:
-            raise
+            super().check_step(node, event, effects)
         except Violation as violation:
             raise _spell_out_entries(violation) from violation
-        except AssertionError as error:
-            raise Violation("replica assertion", f"an assertion failed on node {node}: {error}") from error
 
 
 def _spell_out_entries(violation: Violation) -> Violation:

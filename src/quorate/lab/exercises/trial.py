@@ -14,7 +14,6 @@ from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
 
 MAX_SETTLE_STEPS: Final = 200
-_SYNC: Final = Action("sync")
 
 
 class Move(NamedTuple):
@@ -76,21 +75,19 @@ class Trial(Run):
             if action.name == "deliver":
                 self.now_ms = max(self.now_ms, envelope.arrival_ms)
         self.moves.append(move)
-        self._advance(action)
+        self.apply(action)
+        self._end_step()
         self._sync()
 
     def _sync(self) -> None:
-        while self._disk_writes:
-            self._advance(_SYNC)
+        while self.has_disk_writes:
+            self.sync_disk()
+            self._end_step()
 
-    def _advance(self, action: Action) -> None:
-        self.apply(action)
+    def _end_step(self) -> None:
         self._on_step(self)
         if self.violation is not None:
             raise self.violation
-
-    def _perform(self, action: Action) -> Text:
-        return self._finish_disk_write() if action is _SYNC else super()._perform(action)
 
     # --- building blocks of scripts ------------------------------------------------------------
 

@@ -104,9 +104,6 @@ class _System(TwoPhaseCommit):
         super().__init__(trial, participant=partial(_Participant, self))
         self.instances: Final = {self.name(node): Instance(solution, "Participant") for node in trial.nodes[1:]}
 
-    def name_of(self, transaction: TransactionId) -> str:
-        return self._transactions[transaction.number].value
-
     def is_committed(self, transaction: TransactionId) -> bool:
         """Return whether every participant has committed the transaction."""
         return all(self.recover(node).resolved.get(transaction) for node in self.run.nodes[1:])

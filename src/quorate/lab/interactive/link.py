@@ -9,12 +9,14 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from quorate.lab.interactive.actions import Action, InvalidLink, format_actions, parse_actions
 from quorate.lab.interactive.systems import PROTOCOLS
 
 MAX_LINK_LENGTH: Final = 32_000
+MAX_ACTIONS_LENGTH: Final = 31_500
+"""Leaves room for the other fields, so that the longest run can still be rewound and have its rules switched off."""
 MIN_NODES: Final = 3
 MAX_NODES: Final = 7
 MAX_SEED: Final = 999_999_999
@@ -89,6 +91,10 @@ def parse_link(fields: Mapping[str, str]) -> Link:
     for name in settings.off:
         check_choice("rule", name, {rule.name: None for each in settings.protocols for rule in PROTOCOLS[each].rules})
     actions = parse_actions(fields.get("actions", ""), settings.nodes)
+    if len(quote(fields.get("actions", ""), safe=":,")) > MAX_ACTIONS_LENGTH:
+        raise InvalidLink(
+            f"a run's actions have at most {MAX_ACTIONS_LENGTH:,} characters: rewind it or start a new one"
+        )
     if not settings.compare and any(action.names_message and action.numbers[1:] == (2,) for action in actions):
         raise InvalidLink("an action names a message of run 2, but the link has no field 'compare'")
     return Link(settings, actions, read_number(fields, "at", len(actions), 0, len(actions)))

@@ -17,7 +17,7 @@ from functools import partial
 from random import Random
 from statistics import fmean
 from string import ascii_uppercase
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, ParamSpec
 
 from quorate.lab.interactive.actions import Action
 from quorate.lab.player.frames import (
@@ -42,11 +42,22 @@ MAX_IN_FLIGHT: Final = 200
 MAX_WRITES: Final = 100
 """These limits keep a frame drawable, and bound the work that one link can cause."""
 
+_P = ParamSpec("_P")
+
+
+class Write(NamedTuple):
+    """A client's write. Several writes can have the same value."""
+
+    number: int
+    value: str
+    submitted_ms: int
+
 
 class System(ABC):
     """Connects the nodes of one protocol, and the checkers of its guarantees, to a `Run`.
 
-    A method that handles an event returns the sentence that explains it, and raises `Violation` if a check fails.
+    A method that handles an event returns the sentence that explains it. It calls checkers through `Run.check`, and
+    raises `Violation` only if it cannot finish the step.
     """
 
     def __init__(self, run: Run) -> None:
@@ -67,7 +78,7 @@ class System(ABC):
         """
 
     @abstractmethod
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         """Submit a client's write to a running node, or to the one that a client would choose."""
 
     @abstractmethod
@@ -151,8 +162,7 @@ class Run:
         self._disk_writes: deque[tuple[int, int, Callable[[], Text]]] = deque()
         """Tuples of (completion time, node, callback)."""
         self._write_count = 0
-        self._submitted_ms: dict[str, int] = {}
-        self._commit_times_ms: list[int] = []
+        self._commit_times_ms: dict[Write, int] = {}
         self._heartbeat_count = 0
         self._active_node: int | None = None
         self._delivered: int | None = None
@@ -168,6 +178,8 @@ class Run:
 
     def send(self, sender: int, receiver: int, message: object, label: Text | str, kind: MessageKind) -> None:
         """Send an immutable message. A link keeps its messages in order unless the reader interferes."""
+        if self.violation is not None:
+            return
         link, name = (sender, receiver), self.system.name
         arrival_ms = max(self.now_ms + self.random.randint(*NETWORK_DELAY_MS), self._last_arrival_ms.get(link, 0))
         self._last_arrival_ms[link] = arrival_ms
@@ -182,10 +194,17 @@ class Run:
         """Add an event to the space-time diagram. `kind` is a `TraceEvent.kind`."""
         self.trace.note(FAULTS_PLACE if node is None else self.system.name(node), self.now_ms / 1000, kind, text)
 
-    def on_committed(self, value: str) -> None:
-        """Record that the client's write of `value` could now be acknowledged. Only the first call counts."""
-        if (submitted_ms := self._submitted_ms.pop(value, None)) is not None:
-            self._commit_times_ms.append(self.now_ms - submitted_ms)
+    def on_committed(self, write: Write) -> None:
+        """Record that a write could now be acknowledged. Only the first call counts."""
+        self._commit_times_ms.setdefault(write, self.now_ms - write.submitted_ms)
+
+    def check(self, checker: Callable[_P, None], *arguments: _P.args, **keywords: _P.kwargs) -> None:
+        """Call a checker. After a violation, the step sends nothing more, but continues so that it is explained."""
+        if self.violation is None:
+            try:
+                checker(*arguments, **keywords)
+            except Violation as violation:
+                self.violation = violation
 
     def _add(self, envelope: Envelope) -> None:
         self.sent.append(envelope)
@@ -194,6 +213,14 @@ class Run:
         self._heartbeat_count += envelope.kind == "heartbeat"
 
     # --- steps -------------------------------------------------------------------------------
+
+    @property
+    def has_disk_writes(self) -> bool:
+        return bool(self._disk_writes)
+
+    @property
+    def is_congested(self) -> bool:
+        return len(self.in_flight) >= MAX_IN_FLIGHT
 
     def next_event(self) -> tuple[int, Callable[[], Text]] | None:
         """Return the time and the handler of the earliest pending event, or None if there is none."""
@@ -218,6 +245,7 @@ class Run:
 
     def _finish_disk_write(self) -> Text:
         _, self._active_node, on_durable = self._disk_writes.popleft()
+        self.sentence = Text("A disk write of node {node} completes.", node=self._active_node)
         return on_durable()
 
     def _deliver(self, envelope: Envelope) -> Text:
@@ -229,6 +257,9 @@ class Run:
             return Text("The partition keeps “{label}” from reaching node {node}.", node=node, label=label)
         self._active_node, self._delivered = node, envelope.id
         self.trace.receive(self.system.name(node), self.now_ms / 1000, envelope.trace_number)
+        self.sentence = Text(
+            "Node {node} receives “{label}” from node {sender}.", node=node, label=label, sender=sender
+        )
         return self.system.receive(node, sender, envelope.message)
 
     def _timeout_ms(self, node: int) -> int | None:
@@ -244,25 +275,36 @@ class Run:
         else:
             self._clock_offsets_ms[node] += remaining_ms
         self._active_node = node
+        self.sentence = Text("The timer of node {node} fires.", node=node)
         return self.system.tick(node)
 
     # --- actions -----------------------------------------------------------------------------
 
-    def apply(self, action: Action) -> None:
-        """Carry out an action, and record the violation if a checker finds one."""
+    def apply(self, action: Action, is_other_congested: bool = False) -> None:
+        """Carry out an action. Both runs of a comparison refuse to add messages if either is congested."""
+        if action.name in ("write", "timeout", "duplicate", "restart") and (self.is_congested or is_other_congested):
+            self._record_step(lambda: Text("Too many messages are in flight. Let some of them arrive first."))
+        else:
+            self._record_step(partial(self._perform, action))
+
+    def sync_disk(self) -> None:
+        """Take a step in which the oldest pending disk write completes, even if another event is due earlier."""
+        self._record_step(self._finish_disk_write)
+
+    def _record_step(self, perform: Callable[[], Text]) -> None:
+        """Take a step. Before `perform` calls the system, it sets the sentence that remains if the system raises."""
         assert self.violation is None, "the run has ended"
         self._active_node = self._delivered = None
         try:
-            self.sentence = self._perform(action)
+            self.sentence = perform()
         except Violation as violation:
-            self.violation = violation
-            self.sentence = Text("A checker stops the run, because this step violates a guarantee.")
-            self.note(self._active_node, "violation", violation.check)
+            self.violation = self.violation or violation
+        if self.violation is not None:
+            self.sentence = Text("{step} A checker stops the run here.", step=self.sentence)
+            self.note(self._active_node, "violation", self.violation.check)
         self._history.update(f"{self.now_ms} {len(self.sent)} {self.sentence}\n".encode())
 
     def _perform(self, action: Action) -> Text:
-        if action.name in ("write", "timeout", "duplicate", "restart") and len(self.in_flight) >= MAX_IN_FLIGHT:
-            return Text("Too many messages are in flight. Let some of them arrive first.")
         match action.name, action.numbers:
             case "step", _:
                 return self._step()
@@ -292,16 +334,17 @@ class Run:
         cycle, letter = divmod(self._write_count, len(ascii_uppercase))
         value = value or f"{ascii_uppercase[letter]}{cycle or ''}"
         self._write_count += 1
-        self._submitted_ms[value], self._active_node = self.now_ms, node
-        return self.system.write(node, value)
+        self._active_node = node
+        self.sentence = Text("The client submits the write {value}.", value=value)
+        return self.system.write(node, Write(self._write_count, value, self.now_ms))
 
     def _crash(self, node: int) -> Text:
         self._active_node = node
         self.crashed.add(node)
         self._disk_writes = deque(write for write in self._disk_writes if write[1] != node)
         self.note(node, "crash", "")
-        sentence = self.system.crash(node)
-        return sentence or Text("Node {node} crashes, and loses everything that is not on its disk.", node=node)
+        self.sentence = Text("Node {node} crashes, and loses everything that is not on its disk.", node=node)
+        return self.system.crash(node) or self.sentence
 
     def _restart(self, node: int) -> Text:
         if node not in self.crashed:
@@ -309,8 +352,9 @@ class Run:
         self._active_node = node
         self.crashed.remove(node)
         self.note(node, "start", "")
+        self.sentence = Text("Node {node} restarts with what is on its disk.", node=node)
         self.system.start(node)
-        return Text("Node {node} restarts with what is on its disk.", node=node)
+        return self.sentence
 
     def _partition(self, isolated: Sequence[int]) -> Text:
         others = [node for node in self.nodes if node not in isolated]
@@ -349,7 +393,7 @@ class Run:
             check = self.violation.check
             explanation = self.protocol.explanations.get(check) or Text("The check “{check}” has failed.", check=check)
             violation = ViolationView(explanation, str(self.violation))
-        times_ms = self._commit_times_ms
+        times_ms = self._commit_times_ms.values()
         mean_ms = round(fmean(times_ms), 1) if times_ms else None
         return Frame(
             self.now_ms,

@@ -38,8 +38,9 @@ class Session:
             affected = [self.runs[action.numbers[1] - 1 if action.numbers[1:] else 0]]
         elif action == STEP and len(self.runs) > 1:
             affected = [min(self.runs, key=_next_time_ms)]
+        is_congested = any(run.is_congested for run in affected)
         for run in affected:
-            run.apply(action)
+            run.apply(action, is_congested)
         now_ms = max(run.now_ms for run in self.runs)
         for run in self.runs:
             run.now_ms = now_ms

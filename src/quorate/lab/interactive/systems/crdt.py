@@ -16,7 +16,7 @@ from quorate import crdt
 from quorate.crdt.context import context_of
 from quorate.crdt.entries import Element
 from quorate.lab.interactive.checkers import ConvergenceChecker
-from quorate.lab.interactive.run import LabProtocol, Rule, Run, System
+from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
 from quorate.lab.player.frames import EntryView, StateView
 from quorate.lab.player.text import Text
 
@@ -67,11 +67,11 @@ class ReplicatedSet(System):
     def crash(self, node: int) -> None:
         del self.processes[node]
 
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         if not self.processes:
             return Text("All nodes are down, so the write fails.")
         node = node or sorted(self.processes)[next(self._write_numbers) % len(self.processes)]
-        process = self.processes[node]
+        process, value = self.processes[node], write.value
         if is_removal := value in process.replica.data:
             process.replica.data.discard(value)
             sentence = Text("Node {node} already has {value}, so this write removes it.", node=node, value=value)
@@ -83,15 +83,16 @@ class ReplicatedSet(System):
         process.updates |= {update}
         delta = _Changes(process.replica.take_delta(), frozenset({update}))
         saved = _Changes(process.replica.state(), process.updates)
-        self.run.persist(node, partial(self._on_write_durable, node, saved, delta, value))
+        self.run.persist(node, partial(self._on_write_durable, node, saved, delta, write))
         return sentence
 
-    def _on_write_durable(self, node: int, saved: _Changes, delta: _Changes, value: str) -> Text:
+    def _on_write_durable(self, node: int, saved: _Changes, delta: _Changes, write: Write) -> Text:
         self._disks[node] = saved
-        self.run.on_committed(value)
+        self.run.on_committed(write)
+        label = f"Delta {'+' if delta.state.entries else '-'}{write.value}"
         for peer in self.run.nodes:
             if peer != node:
-                self.run.send(node, peer, delta, f"Delta {'+' if delta.state.entries else '-'}{value}", "request")
+                self.run.send(node, peer, delta, label, "request")
         return Text(
             "Node {node} has the write on disk, so it responds to the client and broadcasts the delta.", node=node
         )
@@ -125,7 +126,7 @@ class ReplicatedSet(System):
         process.updates = updates
         words = {"node": node, "sender": sender, "elements": _format_elements(after)}
         self.run.note(node, "note", f"has {words['elements']}")
-        self._checker.check(node, updates, process.replica.data.to_plain())
+        self.run.check(self._checker.check, node, updates, process.replica.data.to_plain())
         self.run.persist(node, partial(self._on_merge_durable, node, _Changes(after, updates)))
         if changes.state.entries.keys() - after.entries.keys():
             return Text("Node {node} skips an entry that it knows to be removed, and now has {elements}.", **words)

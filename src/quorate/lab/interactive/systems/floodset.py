@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from string import ascii_lowercase
 from typing import Final, NamedTuple
 
-from quorate.lab.interactive.run import LabProtocol, Rule, Run, System
+from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
 from quorate.lab.player.frames import EntryView, StateView
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.runtime.violation import Violation
@@ -38,6 +38,7 @@ class SynchronousRounds(System):
         super().__init__(run)
         self.rounds: Final = len(run.nodes) - (2 if EXTRA_ROUND.name in run.rules_off else 1)
         self.round = 0
+        self._write: Write | None = None
         self.processes: Final[dict[int, FloodSet]] = {}
         self._round_end_ms: int | None = None
         self._inboxes: dict[int, list[frozenset[str]]] = {node: [] for node in run.nodes}
@@ -57,18 +58,18 @@ class SynchronousRounds(System):
             else None
         )
 
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         if self.round > 0:
             return Text("The write comes too late: FloodSet decides only once, among the inputs of round 1.")
         if not self.processes:
             return Text("All nodes are down, so the write fails.")
         node = node or min(self.processes)
-        self.processes[node] = FloodSet(value, self.rounds)
+        self.processes[node], self._write = FloodSet(write.value, self.rounds), write
         self._start_round()
         return Text(
             "Node {node} gets the input {value}, and round 1 begins: every node broadcasts its input.",
             node=node,
-            value=value,
+            value=write.value,
         )
 
     def _start_round(self) -> None:
@@ -125,13 +126,13 @@ class SynchronousRounds(System):
         decisions = {node: process.decision for node, process in sorted(self.processes.items()) if process.decision}
         for node, value in decisions.items():
             self.run.note(node, "commit", f"decides {value}")
-        if len(set(decisions.values())) > 1:
-            raise Violation("agreement", ", ".join(f"node {node} decided {each}" for node, each in decisions.items()))
-        decision = min(decisions.values())
-        self.run.on_committed(decision)
+        self.run.check(_check_agreement, decisions)
+        values = sorted(set(decisions.values()))
+        if self._write is not None and values == [self._write.value]:
+            self.run.on_committed(self._write)
         return Text(
             "The last round ends, and each remaining node decides the smallest value it has seen: {value}.",
-            value=decision,
+            value=" / ".join(values),
         )
 
     def _known(self, node: int) -> frozenset[str]:
@@ -149,6 +150,11 @@ class SynchronousRounds(System):
         if self.round == 0:
             return StateView(role, detail=Text("waits for a write"), log=log)
         return StateView(role, Text("round {round} of {rounds}", round=self.round, rounds=self.rounds), log=log)
+
+
+def _check_agreement(decisions: dict[int, str]) -> None:
+    if len(set(decisions.values())) > 1:
+        raise Violation("agreement", ", ".join(f"node {node} decided {each}" for node, each in decisions.items()))
 
 
 def _format_set(values: Iterable[str]) -> str:

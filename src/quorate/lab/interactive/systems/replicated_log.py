@@ -34,7 +34,7 @@ from quorate.consensus.api.replica import (
     Status,
     Tick,
 )
-from quorate.lab.interactive.run import MAX_IN_FLIGHT, Rule, Run, System
+from quorate.lab.interactive.run import Rule, Run, System, Write
 from quorate.lab.interactive.systems.replica_step import Command, ReplicaStep, label_entry
 from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
 from quorate.lab.player.text import Text
@@ -135,14 +135,17 @@ class ReplicatedLog(System):
         self.acknowledged_by: Final[dict[str, int]] = {}
         """The node that acknowledged each value to the client."""
         self._build = build or (self.unsafe_replica_factory() if self.rules_off else self.protocol.build)
+        self._is_modified = bool(build or self.rules_off)
         self._disks = {node: LogModel(RecoveredState()) for node in run.nodes}
-        self._group_checker, self._rule_checker = (
+        self.group_checker, self.rule_checker = (
             (self.create_harm_checker(), None) if self.rules_off else create_checkers(self.protocol.name, run.nodes)
         )
         self._state_checker = StateHashChecker(_raise)
         self._highest_applied_index = 0
-        self._pending_terms: dict[str, int] = {}
+        self._pending_terms: dict[Write, int] = {}
         """The writes that the client retries at each new leader, with the term of the last attempt."""
+        self._proposed: dict[tuple[int, bytes], Write] = {}
+        """The write behind each entry, by index and payload. Multi-Paxos can change an entry's term."""
         self._acknowledged_early: list[Entry] = []
 
     # --- the parts that depend on the protocol -----------------------------------------------
@@ -186,7 +189,7 @@ class ReplicatedLog(System):
         recovered, now_ms = self._disks[node].recover(), self.run.clock_ms(node)
         replica = self._build(config, recovered, self.run.random, now_ms)
         self.processes[node] = Process(replica, replica.status(), LogModel(recovered))
-        self._group_checker.on_start(node, recovered, now_ms)
+        self.group_checker.on_start(node, recovered, now_ms)
 
     def crash(self, node: int) -> None:
         """Keep the process until the restart, so that `view` can still mark the entries that it had committed."""
@@ -227,7 +230,7 @@ class ReplicatedLog(System):
         if isinstance(cause, Propose) and SYNCHRONOUS_REPLICATION in self.rules_off:
             value = Command.decode(cause.payload).value
             self._acknowledged_early += write.saved
-            self._acknowledge(node, value)
+            self._acknowledge(node, write.saved[-1])
             return Text(
                 "Node {node} has {value} on its own disk, and acknowledges it without waiting for a copy.",
                 node=node,
@@ -247,10 +250,11 @@ class ReplicatedLog(System):
     def _is_ready(self, node: int) -> bool:
         return node not in self.run.crashed and self.processes[node].status.ready
 
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         """Submit a write. The client retries it until it is acknowledged, unless the reader has chosen the node."""
+        value = write.value
         if node is None:
-            self._pending_terms[value] = 0
+            self._pending_terms[write] = 0
             if (node := self.leader()) is None:
                 return Text("No leader is ready, so the client will retry {value} until there is one.", value=value)
         leader = self.processes[node].status.leader
@@ -260,7 +264,7 @@ class ReplicatedLog(System):
                 node=node,
                 value=value,
             )
-        self._propose(leader, value)
+        self._propose(leader, write)
         if leader != node:
             return Text(
                 "Node {node} redirects the client to its leader, node {leader}, which appends {value} to its log.",
@@ -274,12 +278,13 @@ class ReplicatedLog(System):
             value=value,
         )
 
-    def _propose(self, leader: int, value: str) -> None:
-        if value in self._pending_terms:
-            self._pending_terms[value] = self.processes[leader].status.term
-        self.run.note(leader, "note", f"client writes {value}")
-        step = self._step(leader, Propose(Command(value, self.run.clock_ms(leader)).encode()))
+    def _propose(self, leader: int, write: Write) -> None:
+        if write in self._pending_terms:
+            self._pending_terms[write] = self.processes[leader].status.term
+        self.run.note(leader, "note", f"client writes {write.value}")
+        step = self._step(leader, Propose(Command(write.value, self.run.clock_ms(leader)).encode()))
         assert step.effects.rejected is None, step.effects.rejected
+        self._proposed[step.saved[-1].index, step.saved[-1].payload] = write
 
     def _retry_writes(self, node: int, sentence: Text) -> Text:
         """Resubmit the pending writes if `node` is a new leader, and add that to the step's sentence.
@@ -287,19 +292,21 @@ class ReplicatedLog(System):
         A ready leader has applied every earlier attempt that can ever be committed, so no write is applied twice.
         """
         status, retried = self.processes[node].status, []
-        for value, term in [*self._pending_terms.items()] if status.ready else ():
-            if term < status.term and len(self.run.in_flight) < MAX_IN_FLIGHT:
-                self._propose(node, value)
-                retried.append(value)
+        for write, term in [*self._pending_terms.items()] if status.ready else ():
+            if term < status.term and not self.run.is_congested and self.run.violation is None:
+                self._propose(node, write)
+                retried.append(write.value)
         if not retried:
             return sentence
         return Text("{sentence} The client now retries {values} there.", sentence=sentence, values=", ".join(retried))
 
-    def _acknowledge(self, node: int, value: str) -> None:
-        self._pending_terms.pop(value, None)
-        self.acknowledged_by.setdefault(value, node)
+    def _acknowledge(self, node: int, entry: Entry) -> None:
+        self.acknowledged_by.setdefault(label_entry(entry), node)
         self.run.note(node, "note", "OK to the client")
-        self.run.on_committed(value)
+        # With a rule switched off, an entry may have moved to another index.
+        if (write := self._proposed.get((entry.index, entry.payload))) is not None:
+            self._pending_terms.pop(write, None)
+            self.run.on_committed(write)
 
     # --- the driver --------------------------------------------------------------------------
 
@@ -309,7 +316,7 @@ class ReplicatedLog(System):
         try:
             effects = process.replica.step(event, run.clock_ms(node))
         except AssertionError as error:
-            if not self.rules_off:
+            if not self._is_modified:
                 raise
             raise Violation("replica assertion", f"an assertion failed on node {node}: {error}") from error
         before, process.status = process.status, process.replica.status()
@@ -328,7 +335,7 @@ class ReplicatedLog(System):
         for entry in effects.committed:
             self._apply(node, entry)
         self._send(node, effects.messages, event)
-        self._check(node, event, effects)
+        run.check(self.check_step, node, event, effects)
         return step
 
     def _send(self, node: int, sends: list[Send], cause: Event) -> None:
@@ -355,13 +362,14 @@ class ReplicatedLog(System):
         self.run.note(node, "commit", command.value if is_in_time else f"{command.value} is too late")
         if entry.index > self._highest_applied_index and entry not in self._acknowledged_early:
             self._highest_applied_index = entry.index
-            self._acknowledge(node, command.value)
+            self._acknowledge(node, entry)
 
-    def _check(self, node: int, event: Event, effects: Effects) -> None:
+    def check_step(self, node: int, event: Event, effects: Effects) -> None:
+        """Pass a step to `group_checker`, `rule_checker` and the checks of the state machine. Raises `Violation`."""
         process = self.processes[node]
-        self._group_checker.on_step(node, event, effects, self.run.clock_ms(node), self.run.now_ms / 1000)
-        if self._rule_checker is not None:
-            self._rule_checker.on_step(node, event, effects, lambda: process.status)
+        self.group_checker.on_step(node, event, effects, self.run.clock_ms(node), self.run.now_ms / 1000)
+        if self.rule_checker is not None:
+            self.rule_checker.on_step(node, event, effects, lambda: process.status)
         if effects.committed:
             self._state_checker.check_state(node, len(process.applied_values), checksum_of(process.value))
         for entry in self._acknowledged_early if process.status.ready else ():

@@ -14,7 +14,7 @@ from typing import Final
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import Message, NodeId, Send
 from quorate.lab.interactive.checkers import ChosenValueChecker
-from quorate.lab.interactive.run import LabProtocol, Rule, Run, System
+from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
 from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
 from quorate.lab.player.text import Text
 from quorate.lab.textbook.single_decree_paxos import Acceptor, Learner, Proposer
@@ -73,8 +73,8 @@ class _Process:
     proposer: Proposer
     acceptor: Acceptor
     learner: Learner
-    wanted: str = ""
-    """The value that a client asked this node to propose."""
+    wanted: Write | None = None
+    """The write that a client asked this node to propose."""
     has_report: bool = False
     """Whether a promise for the proposer's current ballot has reported a value."""
     unsent: deque[list[Send]] = field(default_factory=deque)
@@ -114,7 +114,7 @@ class SingleDecreePaxos(System):
 
     # --- proposer ----------------------------------------------------------------------------
 
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         if not self.processes:
             return Text("All nodes are down, so the write fails.")
         idle = [each for each, process in self.processes.items() if not (process.wanted or process.learner.chosen)]
@@ -128,7 +128,7 @@ class SingleDecreePaxos(System):
             )
         if process.wanted:
             return Text("Node {node} refuses the write, because it is already proposing a value.", node=node)
-        process.wanted = value
+        process.wanted, value = write, write.value
         self.checker.proposed.add(value.encode())
         self.run.note(node, "note", f"wants {value}")
         return self._start_ballot(node, process.proposer.propose(value.encode(), self.run.clock_ms(node)))
@@ -152,6 +152,7 @@ class SingleDecreePaxos(System):
             return self._send(node, process.unsent.popleft(), sentence)
 
         process = self.processes[node]
+        assert process.wanted is not None
         ballot = _format_ballot(process.proposer.ballot)
         process.has_report = False
         process.unsent.append([*effects.messages])
@@ -159,7 +160,7 @@ class SingleDecreePaxos(System):
         return Text(
             "Proposer {node} wants {value}, and writes the new ballot {ballot} to disk so that it never reuses it.",
             node=node,
-            value=process.wanted,
+            value=process.wanted.value,
             ballot=ballot,
         )
 
@@ -227,11 +228,11 @@ class SingleDecreePaxos(System):
         if process.learner.chosen is None:
             return Text("Node {node} counts the acceptance, but knows of no majority yet.", node=node)
         value = message.value.decode()
-        self.checker.on_learned(node, message.value)
+        self.run.check(self.checker.on_learned, node, message.value)
         process.proposer.stop()
         self.run.note(node, "commit", f"{value} is chosen")
-        if value == process.wanted:
-            self.run.on_committed(value)
+        if process.wanted and process.wanted.value == value:
+            self.run.on_committed(process.wanted)
         return Text(
             "Node {node} learns that {value} is chosen, because a majority accepted it in ballot {ballot}.",
             node=node,
@@ -252,7 +253,9 @@ class SingleDecreePaxos(System):
         for send in sorted(sends, key=lambda send: send.to == node):
             message = send.message
             if isinstance(message, Accepted):
-                self.checker.on_accepted(node, Proposal(message.ballot, message.value))
+                self.run.check(self.checker.on_accepted, node, Proposal(message.ballot, message.value))
+            if self.run.violation is not None:
+                break
             if send.to == node:
                 sentence = Text("{step} {reaction}", step=sentence, reaction=self.receive(node, node, message))
             else:

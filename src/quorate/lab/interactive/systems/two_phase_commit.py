@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from quorate.lab.interactive.checkers import DecisionChecker
-from quorate.lab.interactive.run import LabProtocol, Rule, Run, System
+from quorate.lab.interactive.run import LabProtocol, Rule, Run, System, Write
 from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateView
 from quorate.lab.player.text import Text
 from quorate.lab.textbook.two_phase_commit import (
@@ -30,6 +30,7 @@ from quorate.lab.textbook.two_phase_commit.messages import (
     Inquiry,
     Outcome,
     Prepare,
+    TransactionId,
     Vote,
 )
 from quorate.lab.textbook.two_phase_commit.records import AnyRecord, Committed, Forgotten, Prepared, Resolved
@@ -71,10 +72,14 @@ class AbortsOnTimeout(Participant):
 
 
 class _Transaction(NamedTuple):
-    """A transaction as the reader sees it: its position in the run, and the value that it writes."""
+    """A transaction as the reader sees it: its position in the run, and the client's write."""
 
     position: int
-    value: str
+    write: Write
+
+    @property
+    def value(self) -> str:
+        return self.write.value
 
     def entry(self, state: EntryState, is_aborted: bool = False) -> EntryView:
         return EntryView(self.position, f"✗{self.value}" if is_aborted else self.value, state)
@@ -99,6 +104,10 @@ class TwoPhaseCommit(System):
         self.logs: Final[dict[int, list[AnyRecord]]] = {node: [] for node in run.nodes}
         self.machines: Final[dict[int, Coordinator | Participant]] = {}
         self.checker: Final = DecisionChecker()
+
+    def name_of(self, transaction: TransactionId) -> str:
+        """Return the name under which the reader sees a transaction, which is the value that it writes."""
+        return self._transactions[transaction.number].value
 
     def recover(self, node: int) -> ParticipantState:
         """Return the state that a participant has on its disk."""
@@ -127,21 +136,22 @@ class TwoPhaseCommit(System):
         self._entries[node] = {number: entry for number, entry in entries.items() if entry.state != "volatile"}
         for entry in entries.values():
             if node == COORDINATOR and entry.state == "volatile":  # presumed abort
-                self.checker.on_decision(self.name(node), entry.index, False)
+                self.run.check(self.checker.on_decision, self.name(node), entry.index, False)
 
-    def write(self, node: int | None, value: str) -> Text:
+    def write(self, node: int | None, write: Write) -> Text:
         """Begin a transaction. Clients always use the coordinator, whichever node is named."""
         coordinator = self.machines.get(COORDINATOR)
         if not isinstance(coordinator, Coordinator):
             return Text("The write fails, because the coordinator is down and no other node can replace it.")
         if max(map(self._open_count, self.run.nodes)) >= MAX_OPEN_TRANSACTIONS:
             return Text("Too many transactions are open. Let some of them finish first.")
+        value = write.value
         create, price = Create(value, 1), value.partition("=")[2]
         operations = {self.name(each): encode_operation(create) for each in self.run.nodes if each != COORDINATOR}
         if price.isdecimal():
             operations[self.name(self.run.nodes[-1])] = encode_operation(create, Add(ACCOUNT, -int(price)))
         number = coordinator.next_number
-        self._transactions[number] = _Transaction(len(self._transactions) + 1, value)
+        self._transactions[number] = _Transaction(len(self._transactions) + 1, write)
         self._entries[COORDINATOR][number] = self._transactions[number].entry("volatile")
         self._step(COORDINATOR, Begin(number, "client", operations))
         return Text("The coordinator asks every participant to prepare the transaction {value}.", value=value)
@@ -220,7 +230,7 @@ class TwoPhaseCommit(System):
         transaction = self._transactions[number]
         self._entries[node][number] = transaction.entry(state, not committed)
         self.run.note(node, "note", f"{'commits' if committed else 'aborts'} {transaction.value}")
-        self.checker.on_decision(self.name(node), transaction.position, committed)
+        self.run.check(self.checker.on_decision, self.name(node), transaction.position, committed)
 
     def _send(self, node: int, sends: Sequence[Send]) -> None:
         # An abort is noted before the messages that announce it.
@@ -229,14 +239,14 @@ class TwoPhaseCommit(System):
             if not isinstance(message, Outcome):
                 self.run.send(node, self._nodes_by_name[send.to], message, *self._describe(message))
             elif message.committed:
-                self.run.on_committed(self._transactions[number].value)
+                self.run.on_committed(self._transactions[number].write)
             else:
                 self._decide(node, number, False, "volatile")
 
     # --- views -------------------------------------------------------------------------------
 
     def _describe(self, message: AnyMessage) -> tuple[str, MessageKind]:
-        value = self._transactions[message.transaction.number].value
+        value = self.name_of(message.transaction)
         match message:
             case Vote():
                 return (f"Yes {value}", "response") if message.yes else (f"No {value}", "rejection")
