@@ -471,7 +471,10 @@ class HttpConnection(asyncio.Protocol):
         try:
             self._parse()
         except h11.RemoteProtocolError as error:
-            self._send(text_response(f"{error}\n", HTTPStatus(error.error_status_hint)))
+            status, message = HTTPStatus(error.error_status_hint), str(error)
+            if status is HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
+                message = f"the URL and the headers are too long: the limit is {MAX_HEAD_BYTES} bytes"
+            self._send(text_response(f"{message}\n", status))
 
     def _parse(self) -> None:
         """Process h11 events up to the end of one request. Raise `h11.RemoteProtocolError` for malformed input."""

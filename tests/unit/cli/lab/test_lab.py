@@ -79,6 +79,12 @@ def test_invalid_link_gets_a_clear_error(port: int, link: str, message: str) -> 
     assert (result.exit_code, message in result.output) == (2, True)
 
 
+def test_oversized_request_line_gets_a_clear_error(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        connection.sendall(b"GET /?" + b"a" * 20_000)
+        assert b"the URL and the headers are too long" in connection.recv(1_000)
+
+
 def test_other_origins_are_refused(port: int) -> None:
     assert post(port, "", headers={"origin": f"http://127.0.0.1:{port}"})[0] == 200
     for origin in ("http://example.com", "http://127.0.0.1:1", "null"):
