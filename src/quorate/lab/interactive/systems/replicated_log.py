@@ -40,7 +40,7 @@ from quorate.lab.player.frames import EntryState, EntryView, MessageKind, StateV
 from quorate.lab.player.text import Text
 from quorate.lab.simulation.invariants.common import GroupInvariants, NodeView
 from quorate.lab.simulation.invariants.durable_log import LogModel
-from quorate.lab.simulation.invariants.registry import CLOCK_SLACK_S, create_checkers
+from quorate.lab.simulation.invariants.registry import CLOCK_SLACK_S, ProtocolInvariants, create_checkers
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.lab.simulation.runtime.violation import Violation
 
@@ -137,6 +137,7 @@ class ReplicatedLog(System):
         self._build = build or (self.unsafe_replica_factory() if self.rules_off else self.protocol.build)
         self._is_modified = bool(build or self.rules_off)
         self._disks = {node: LogModel(RecoveredState()) for node in run.nodes}
+        self.rule_checker: ProtocolInvariants | None
         self.group_checker, self.rule_checker = (
             (self.create_harm_checker(), None) if self.rules_off else create_checkers(self.protocol.name, run.nodes)
         )
