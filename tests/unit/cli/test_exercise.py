@@ -102,6 +102,7 @@ def test_starter_fails_with_a_short_run_for_the_player(name: str, violated: str,
         (TWO_PHASE, ("if can_commit", "if False"), "progress"),
         (LOCK, CORRECTIONS[LOCK][1][::-1], "lost update"),
         (LOCK, ("token < ", "token <= "), "progress"),
+        (LOCK, (CORRECTIONS[LOCK][1][1], "import time; self.token = time.monotonic_ns()"), "token source"),
     ],
 )
 def test_wrong_solution_is_explained(name: str, change: tuple[str, str], violated: str) -> None:

@@ -49,11 +49,17 @@ class FencedLock(System):
         """Each holder so far, with the version of the document that it has seen last."""
         self._edits: list[RecordedTransaction] = []
         self._tokens: dict[int, int] = {}
+        self._on_mistake = run.on_mistake
+        self._start_disk: bytes | None = None
+        """The disk from which the lock service has started, until it issues a token."""
+        self._first_tokens: dict[bytes, int] = {}
 
     def name(self, node: int) -> str:
         return ("lock", "storage", "Ann", "Bob")[node - 1]
 
     def start(self, node: int) -> None:
+        if node == LOCK:
+            self._start_disk = self._services[LOCK].saved_disk
         if node in self._services:
             self._services[node].start()
 
@@ -66,6 +72,10 @@ class FencedLock(System):
         if self._lease is not None or LOCK in self.run.crashed:
             return Text("{client} cannot acquire the lock now.", client=self.name(node))
         token = self._services[LOCK].call("on_grant", returns=_TOKEN)
+        disk, self._start_disk = self._start_disk, None
+        if disk is not None and (earlier := self._first_tokens.setdefault(disk, token)) != token:
+            report = f"on_grant() returned {earlier} and {token} after two starts from the same disk"
+            self._on_mistake(Violation("token source", report))
         self._lease = node, self.run.now_ms + TTL_MS
         self._send(LOCK, node, _Message("granted", len(self._holders), token), "response")
         self._holders.append(RecordedTransaction(f"{self.name(node)} (token {token})", self.run.now_ms))
@@ -162,6 +172,9 @@ EXERCISE: Final = Exercise(
         "lost update": Text(
             "An accepted edit was overwritten, because two holders worked on the document at once. As soon as the "
             "storage has served a holder, it must refuse all earlier holders, even after either service has crashed."
+        ),
+        "token source": Text(
+            "A token must not depend on a clock or on chance. A clock can go back, and the next token is then too low."
         ),
         "progress": Text(
             "The storage refused the latest holder of the lock. A holder uses its token several times, and that token "

@@ -173,6 +173,9 @@ class Run:
 
     # --- services for the system -------------------------------------------------------------
 
+    def are_partitioned(self, first: int, second: int) -> bool:
+        return (first in self._isolated) != (second in self._isolated)
+
     def clock_ms(self, node: int) -> int:
         return self.now_ms + self._clock_offsets_ms[node]
 
@@ -253,7 +256,7 @@ class Run:
         node, sender, label = envelope.receiver, envelope.sender, envelope.label
         if node in self.crashed:
             return Text("Node {node} is down, so it misses “{label}”.", node=node, label=label)
-        if (node in self._isolated) != (sender in self._isolated):
+        if self.are_partitioned(node, sender):
             return Text("The partition keeps “{label}” from reaching node {node}.", node=node, label=label)
         self._active_node, self._delivered = node, envelope.id
         self.trace.receive(self.system.name(node), self.now_ms / 1000, envelope.trace_number)

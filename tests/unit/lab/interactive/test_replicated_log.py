@@ -34,6 +34,14 @@ def elect(log: ReplicatedLog) -> int:
     return leader
 
 
+def test_follower_does_not_redirect_a_client_across_a_partition(log: ReplicatedLog) -> None:
+    follower = (elect(log) % 3 + 1,)
+    for name in ("partition", "write", "heal", "write"):
+        log.run.apply(Action(name, () if name == "heal" else follower))
+    step_until(log.run, lambda: log.acknowledged_by)
+    assert [*log.acknowledged_by] == ["B"]
+
+
 def test_entry_is_volatile_then_durable_then_committed(log: ReplicatedLog) -> None:
     leader = elect(log)
     log.run.apply(Action("write"))

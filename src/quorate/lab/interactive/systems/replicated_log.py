@@ -259,6 +259,12 @@ class ReplicatedLog(System):
             if (node := self.leader()) is None:
                 return Text("No leader is ready, so the client will retry {value} until there is one.", value=value)
         leader = self.processes[node].status.leader
+        if leader is not None and self.run.are_partitioned(node, leader):
+            return Text(
+                "The write {value} fails, because the partition separates node {node} and its client from the leader.",
+                node=node,
+                value=value,
+            )
         if leader is None or not self._is_ready(leader):
             return Text(
                 "Node {node} refuses {value}, because it knows no leader that is ready for writes.",

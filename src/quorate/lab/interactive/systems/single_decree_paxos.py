@@ -188,7 +188,7 @@ class SingleDecreePaxos(System):
         elif isinstance(proposer, IgnoresAcceptedValues):
             reason = Text("it ignores the reported values")
         else:
-            reason = Text("that is the latest reported value")
+            reason = Text("that is the reported value with the highest ballot")
         sentence = Text(
             "Proposer {node} has a majority of promises, and proposes {value} because {reason}.",
             node=node,
@@ -301,7 +301,7 @@ def _explain_response(node: int, request: ToAcceptor, promised: Ballot, effects:
             return Text("Acceptor {node} promises to reject ballots below {ballot}.", **words)
         case Accepted(value=value) if request.ballot < promised:
             return Text(
-                "Acceptor {node} accepts {value} in ballot {ballot}, although it has promised {promised}.",
+                "Acceptor {node} accepts {value} in ballot {ballot}, although it has agreed to ballot {promised}.",
                 value=value.decode(),
                 **words,
             )

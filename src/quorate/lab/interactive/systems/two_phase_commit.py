@@ -315,8 +315,10 @@ def _explain_participant(message: AnyMessage, effects: Effects, words: dict[str,
             return Text("Node {node} learns the decision, commits {value} and releases its locks.", **words)
         case _, [Resolved()], _:
             return Text("Node {node} learns the decision, discards {value} and releases its locks.", **words)
+        case _, _, [Decision(committed=True)]:
+            return Text("Node {node} tells node {sender} to commit {value}.", **words)
         case _, _, [Decision()]:
-            return Text("Node {node} tells node {sender} the decision on {value}.", **words)
+            return Text("Node {node} tells node {sender} to abort {value}.", **words)
         case _, _, [Acknowledgement()]:
             return Text("Node {node} has already finished {value}, and acknowledges it again.", **words)
         case Inquiry(), _, _:
