@@ -50,6 +50,7 @@ def test_links_to_code_lead_to_published_copies(site: Path) -> None:
 
 def test_every_concepts_page_has_a_player_for_each_diagram(site: Path) -> None:
     pages = [*site.glob("concepts/*/index.html"), *site.glob("zh/concepts/*/index.html")]
+    pages = [page for page in pages if page.parent.name != "exercises"]  # That page has no demo.
     assert pages
     for page in pages:
         text = page.read_text(encoding="utf-8")
