@@ -284,5 +284,5 @@ class HttpConnection:
 @lru_cache(maxsize=16)
 def _minimal_request(method: str, fields: tuple[tuple[str, str], ...]) -> tuple[h11.Request, h11.EndOfMessage]:
     """Return the parts of a request that affect how h11 parses the response. Validating every header is slow."""
-    headers = [("host", b"-"), *[(name, value.encode("latin-1")) for name, value in fields]]
+    headers = [(b"host", b"-"), *[(name.encode(), value.encode("latin-1")) for name, value in fields]]
     return h11.Request(method=method, target="/", headers=headers), h11.EndOfMessage()
