@@ -274,22 +274,26 @@ async def _query_zookeeper_port(address: Address, credentials: Credentials) -> s
     return next((value.strip() for name, _, value in settings if name.strip() == "adminEndpoint"), "")
 
 
-async def _query_etcd_port(address: Address, credentials: Credentials) -> str:
+def _query_etcd_port(address: Address, credentials: Credentials) -> Awaitable[str]:
     """Return the admin address that an etcd port reports, or raise `AdminRequestError`."""
-    # Imported lazily, because HTTP/2 is slow to import and rarely needed here.
+    # HTTP/2 is slow to import and rarely needed here. That must not use up the query's timeout.
     from quorate.net.grpc.client.channel import Channel
     from quorate.net.grpc.status import GrpcError
 
     if credentials.tls is not None:
         credentials.tls.set_alpn_protocols(["h2"])
-    channel = Channel(*address, credentials.tls)
-    try:
-        await channel.connect()
-        return (await channel.unary(ADMIN_METHOD, b"")).decode("utf-8", "replace")
-    except GrpcError as error:
-        raise AdminRequestError(str(error)) from error
-    finally:
-        await channel.close()
+
+    async def query() -> str:
+        channel = Channel(*address, credentials.tls)
+        try:
+            await channel.connect()
+            return (await channel.unary(ADMIN_METHOD, b"")).decode("utf-8", "replace")
+        except GrpcError as error:
+            raise AdminRequestError(str(error)) from error
+        finally:
+            await channel.close()
+
+    return query()
 
 
 def resolve_wildcard(address: Address, known_address: Address) -> Address:
