@@ -75,6 +75,26 @@ def test_full_volume_allows_a_backup_and_recovers_after_deletions(
     eventually(lambda: can_write(client, "after"), "writes are accepted again")
 
 
+def test_volume_recovers_if_a_snapshot_was_taken_before_the_last_deletions(disk: SmallDisk, tmp_path: Path) -> None:
+    with running_drivers(tmp_path, ["consul"], {"storage": STORAGE}, 1, {0: disk.directory / "data"}) as drivers:
+        driver, keys = drivers["consul"], list[str]()
+        client, log = driver.connect(driver.root), driver.node.log_text
+        eventually((disk.directory / "data/snapshots/reserve").exists, "the node has reserved space for a snapshot")
+        disk.fill()
+        while can_write(client, key := f"key-{len(keys)}"):
+            keys.append(key)
+        eventually(lambda: "could not be taken" in log(), "no snapshot fits")
+        # Four values fit into the reserve, but leave too little for a new reserve and a new segment.
+        for key in keys[4:]:
+            client.delete(key)
+        eventually(
+            lambda: "group 4: took a snapshot" in log().partition("could not be taken")[2], "the snapshot has fitted"
+        )
+        for key in keys[:4]:
+            client.delete(key)
+        eventually(lambda: can_write(client, "after"), "writes are accepted again")
+
+
 @pytest.mark.parametrize(
     "service", [pytest.param(name, marks=() if name == "etcd" else pytest.mark.soak) for name in SERVICES]
 )

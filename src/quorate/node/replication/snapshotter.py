@@ -219,7 +219,7 @@ class Snapshotter:
         self._next_space_check_ms = 0
         self._next_request_ms = 0
         self._refresh_at_ms: dict[int, int] = {}
-        """The time from which a `SnapshotRequest` may cause a new snapshot of each group."""
+        """The time from which a `SnapshotRequest` or a full WAL may cause a new snapshot of each group."""
         self._blocked_since_ms: dict[int, int] = {}
         """For each group, the time since which a peer has been waiting for a snapshot that cannot be written."""
         self._transfers = Counter[tuple[int, int]]()
@@ -260,6 +260,9 @@ class Snapshotter:
             if self._is_log_long(group) and self.start(group):
                 return
         self._release_wal()
+        if self._wal.is_full and self._wal.pinning_group() is None:
+            with suppress(OSError):
+                self._shrink_snapshots(now_ms)
 
     def _is_log_long(self, group: ReplicatedGroup) -> bool:
         """Return whether the log has grown by `threshold_bytes` or by the size of the last snapshot, whichever is more.
@@ -296,6 +299,15 @@ class Snapshotter:
         # The entries that follow a snapshot which is being installed will soon be applied, so copying them is a waste.
         if not self.start(group) and not group.is_installing():
             wal.rewrite_entries(group_id)
+
+    def _shrink_snapshots(self, now_ms: int) -> None:
+        """Replace a snapshot whose space the full WAL needs, because clients may have deleted its data since."""
+        segment_bytes = self._wal.segment_bytes
+        min_bytes = max(segment_bytes // 16, segment_bytes - self._snapshots.available_bytes())
+        for group_id, group in self._groups.items():
+            may_shrink = group.bytes_since_snapshot and group.snapshot_bytes >= min_bytes
+            if may_shrink and now_ms >= self._refresh_at_ms.get(group_id, 0) and self.start(group):
+                return
 
     def _start_in_turn(self) -> bool:
         """On a full disk, try to replace each large snapshot in turn. Return False when it is a due snapshot's turn.
