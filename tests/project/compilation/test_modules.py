@@ -45,11 +45,11 @@ def test_no_interpreted_class_inherits_from_a_compiled_class() -> None:
 
 @pytest.mark.integration
 def test_simulator_modules_have_no_subclasses_outside_their_build() -> None:
-    """The demos are exempt, because `quorate simulate` does not run them."""
+    """The demos, the laboratory and the exercises are exempt, because `quorate simulate` does not run them."""
     assert [
         subclass
         for name in MODULES.keys() - SIMULATOR_MODULES - COMPILED_MODULES
-        if not name.startswith("quorate.lab.demos")
+        if not name.startswith(("quorate.lab.demos", "quorate.lab.interactive", "quorate.lab.exercises"))
         for subclass in subclasses_defined_in(MODULES[name], SIMULATOR_MODULES)
     ] == []
 
