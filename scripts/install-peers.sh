@@ -9,7 +9,7 @@
 #   gcc, libc6-dev                    for the benchmark's load generator
 #   postgresql                        the server that bench/objects.py measures against
 #   redis-server                      Celery's broker, and the server that bench/client.py measures redis-py on
-#   chromium                          the browser for the console tests
+#   chromium, chromium-headless-shell the browser for the tests of web pages
 #   graphviz                          draws the architecture diagrams in `make docs-images`
 #   strace                            for the test that checks the order of a node's system calls
 #   prometheus                        with promtool, which tests the alerts and the configurations of deploy/
@@ -33,6 +33,8 @@ packages=(
 )
 # Node.js is often installed from another source, whose package conflicts with Debian's.
 command -v npm >/dev/null || packages+=(npm)
+# Ubuntu has no headless shell, so the tests use the full browser there.
+if grep -qsx ID=debian /etc/os-release; then packages+=(chromium-headless-shell); fi
 
 if ! command -v apt-get >/dev/null; then
   echo "This script requires apt-get. Install these packages manually: ${packages[*]}" >&2

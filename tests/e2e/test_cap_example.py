@@ -7,28 +7,23 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import pytest
+from playwright.sync_api import Page, expect
 
+from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
-from tests.support.programs import require_program
-
-if TYPE_CHECKING:
-    from playwright.sync_api import Page
 
 pytestmark = pytest.mark.processes
-playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
-TIMEOUT_MS = 60_000
 
 
 def expect_text(page: Page, selector: str, text: str | list[str]) -> None:
-    playwright.expect(page.locator(selector)).to_contain_text(text, timeout=TIMEOUT_MS)
+    expect(page.locator(selector)).to_contain_text(text)
 
 
 def expect_cart(page: Page, device: str, products: list[str]) -> None:
     names = page.locator(f"#{device} .product:not(.absent) .name")
-    playwright.expect(names).to_have_text([f"● {product}" for product in products], timeout=TIMEOUT_MS)
+    expect(names).to_have_text([f"● {product}" for product in products])
 
 
 def change_cart(page: Page, device: str, button: str, product: str) -> None:
@@ -72,10 +67,8 @@ def test_minority_rejects_purchases_and_carts_merge_after_healing(tmp_path: Path
         try:
             assert demo.stdout is not None
             url = next(line for line in demo.stdout if "Ctrl-C" in line).split()[0]
-            with playwright.sync_playwright() as driver:
-                page = driver.chromium.launch(
-                    executable_path=require_program("chromium"), args=["--no-sandbox"]
-                ).new_page()
+            with chromium() as browser:
+                page = browser.new_page()
                 page.on("pageerror", lambda error: errors.append(error))
                 page.goto(url)
                 shop_during_partition(page)

@@ -15,11 +15,12 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
 import pytest
+from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 import quorate
 from quorate.net.wire.admin import ShardNodeStatus
@@ -29,6 +30,7 @@ from quorate.services.common.shard_map import MoveObstacle
 from tests.support.consul.client_agents import client_agent
 from tests.support.consul_http import call_consul
 from tests.support.e2e import bank
+from tests.support.e2e.browser import chromium
 from tests.support.e2e.cart_cluster import call, start_cluster, start_nodes
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
 from tests.support.e2e.up_command import UpCommand
@@ -38,11 +40,7 @@ from tests.support.paths import ROOT
 from tests.support.programs import require_program
 from tests.support.zookeeper.curator import JARS, compile_program
 
-if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Locator, Page, Route
-
 pytestmark = [pytest.mark.processes, pytest.mark.needs("chromium")]
-playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "services" / "web" / "console"
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
 OWNERS = ["ann", "bob", "cat", "dan"]
@@ -60,11 +58,8 @@ def up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCommand]:
 
 @pytest.fixture(scope="module")
 def browser(up: UpCommand) -> Iterator[Browser]:
-    with playwright.sync_playwright() as driver:
-        # Chromium's sandbox does not work as root, which is the usual user in containers.
-        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=["--no-sandbox"])
+    with chromium() as browser:
         yield browser
-        browser.close()
 
 
 @pytest.fixture(scope="module")
@@ -145,10 +140,11 @@ def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     page.add_init_script("localStorage.setItem('quorate-language', 'en')")
     events = {"hello": real["hello"], "now": {"reports": reports}}
     body = "".join(f"event: {name}\ndata: {json.dumps(data)}\n\n" for name, data in events.items())
-    page.route("**/-/stream", lambda route: route.fulfill(body=body))
+    bodies = [body]  # Reconnections get no response, because each would make the page render all nodes again.
+    page.route("**/-/stream", lambda route: route.fulfill(body=bodies.pop()) if bodies else None)
     page.goto(operator.url.partition("#")[0])
     page.get_by_role("heading", name="Healthy data nodes: 94 of 97").wait_for()
-    playwright.expect(page.locator(".machine h2")).to_have_text([f"Node {node}" for node in (0, 1, 2, 42, 98, 99)])
+    expect(page.locator(".machine h2")).to_have_text([f"Node {node}" for node in (0, 1, 2, 42, 98, 99)])
     nodes = [ShardNodeStatus(node, "", "abc"[node % 3], 6, False, True, node < 98) for node in range(100)]
     common = {"adding": [], "removing": [], "stats": {}, "slot_count": 64}
     shards = [
@@ -159,11 +155,11 @@ def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     listing = {"map_version": 1, "shards": shards, "nodes": msgspec.to_builtins(nodes), "replica_count": 3}
     page.route("**/shards", lambda route: route.fulfill(json=listing))
     page.get_by_role("link", name="Shards").click()
-    playwright.expect(page.locator("td.holders")).to_have_count(256, timeout=60_000)
+    expect(page.locator("td.holders")).to_have_count(256)
     page.get_by_role("link", name="Cluster").click()
     page.get_by_role("heading", name="Healthy data nodes").wait_for()
     page.get_by_role("button", name="Show all nodes").dispatch_event("click")
-    playwright.expect(page.locator(".machine")).to_have_count(100, timeout=60_000)
+    expect(page.locator(".machine")).to_have_count(100)
     page.close()
     assert not errors
 
@@ -208,7 +204,7 @@ def save(page: Page, value: str, problem: str = "") -> None:
         assert dialog.get_by_label("Value").input_value() == value
         dialog.get_by_role("button", name="Cancel").click()
     else:
-        playwright.expect(page.locator("pre.value")).to_have_text(value, timeout=30_000)
+        expect(page.locator("pre.value")).to_have_text(value)
     dialog.wait_for(state="hidden")
 
 
@@ -265,7 +261,7 @@ def test_etcd_edit_keeps_the_lease_and_a_concurrent_change(operator: Page, clien
     open_key(operator, "etcd", "edit/leased").click()
     client.put("edit/leased", "theirs")
     save(operator, "mine", "was changed")
-    playwright.expect(operator.locator("pre.value")).to_have_text("theirs")
+    expect(operator.locator("pre.value")).to_have_text("theirs")
 
 
 def test_znode_edit_keeps_the_acl_and_a_recreated_znode(operator: Page, kazoo: Any) -> None:
@@ -278,7 +274,7 @@ def test_znode_edit_keeps_the_acl_and_a_recreated_znode(operator: Page, kazoo: A
     kazoo.delete("/private")
     kazoo.create("/private", b"theirs", acl)
     save(operator, "mine", "was changed")
-    playwright.expect(operator.locator("pre.value")).to_have_text("theirs")
+    expect(operator.locator("pre.value")).to_have_text("theirs")
     open_key(operator, "zookeeper", "/private").click()
     save(operator, "mine")
     create_key(operator, "zookeeper", "/private/child", "new")
@@ -301,7 +297,7 @@ def test_consul_edit_keeps_the_flags_and_the_session(up: UpCommand, operator: Pa
 def test_binary_and_truncated_values_cannot_be_edited(operator: Page, client: quorate.Client) -> None:
     for number, value in enumerate((b"\xff", b"a\0", b"a\r\nb\n", b"x" * (MAX_VALUE_BYTES + 1))):
         revision = client.put(key := f"opaque/{number}", value)
-        playwright.expect(open_key(operator, "etcd", key)).to_be_disabled()
+        expect(open_key(operator, "etcd", key)).to_be_disabled()
         request = {"service": "etcd", "path": key, "value": "text", "revision": str(revision)}
         assert "cannot edit" in post(operator, "/put", request)["problem"]
     assert post(operator, "/put", {"service": "etcd", "path": "largest", "value": '"' * MAX_VALUE_BYTES})["done"]
@@ -338,9 +334,9 @@ def test_write_without_a_quorum_is_reported_as_an_unknown_outcome(make_cluster: 
 def expect_contenders(page: Page, name: str, holders: list[str], waiters: list[Any]) -> None:
     open_view(page, "locks")
     card = page.locator(".line", has_text=name)
-    playwright.expect(card).to_have_count(1, timeout=30_000)
-    playwright.expect(card.locator(".waits > span")).to_have_text(waiters, timeout=30_000)
-    playwright.expect(card.locator(".holds > span")).to_have_text(holders, timeout=30_000)
+    expect(card).to_have_count(1)
+    expect(card.locator(".waits > span")).to_have_text(waiters)
+    expect(card.locator(".holds > span")).to_have_text(holders)
 
 
 def test_semaphore_and_rwlock_waiters_are_not_holders(up: UpCommand, operator: Page) -> None:
@@ -376,7 +372,7 @@ def check_semaphore(page: Page, name: str, contend: Callable[[str], Callable[[],
         release()
         expect_contenders(page, name, owners[count:][:2], owners[count + 2 :])
     releases[-1]()
-    playwright.expect(page.locator(".line", has_text=name)).to_have_count(0, timeout=30_000)
+    expect(page.locator(".line", has_text=name)).to_have_count(0)
 
 
 @pytest.fixture
@@ -463,8 +459,7 @@ def test_objects_are_queried_in_both_pages(make_cluster: MakeCluster, browser: B
         TASKS_CODE.replace("quorate.Object)", "quorate.Object, indexes=['is_valid'])")
     )
     cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start()
-    listen, expect = cluster.node(0).config.listen, playwright.expect
-    expect.set_options(timeout=30_000)
+    listen = cluster.node(0).config.listen
     page, url = browser.new_context(locale="en-GB").new_page(), f"http://{listen['objects']}"
     eventually(lambda: page.request.post(f"{url}/invoice/bad/send", data={"note": ""}).ok, "the invoice is sent")
     assert page.request.post(f"{url}/invoice/good/fix", data={}).ok
@@ -480,13 +475,13 @@ def test_objects_are_queried_in_both_pages(make_cluster: MakeCluster, browser: B
     expect(page.get_by_role("treeitem")).to_have_text([re.compile("invoice/bad")])
     page.get_by_role("searchbox").fill("invoice?is_paid=true")
     page.get_by_text("Invoice.is_paid has no index").wait_for()
+    page.context.close()
 
 
 def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
     (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
     cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["etcd", "zookeeper", "objects"]).start()
-    listen, expect = cluster.node(0).config.listen, playwright.expect
-    expect.set_options(timeout=30_000)
+    listen = cluster.node(0).config.listen
     page, errors = browser.new_context(locale="en-GB").new_page(), list[object]()
     page.on("pageerror", lambda error: errors.append(error))
 
@@ -521,15 +516,24 @@ def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: 
     assert (task_count("failed"), task_count("pending")) == (0, 1)
     page.locator("header select").select_option("zh")
     page.get_by_text("没有死信").wait_for()
+    expect(page.locator("tbody button")).to_have_text("取消")
     assert page.locator("img[src=x]").count() == 0 and not errors
     page.context.close()
+
+
+COUNT_RENDERED_CELLS = """async () => {
+    const create = document.createElement.bind(document), tags = [];
+    document.createElement = (tag) => (tags.push(tag), create(tag));
+    while (!tags.includes("table")) await new Promise(requestAnimationFrame);
+    delete document.createElement;
+    return tags.filter((tag) => tag === "td").length;
+}"""
 
 
 def test_tasks_are_listed_page_by_page(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
     (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
     cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start()
-    node, expect, count = cluster.node(0), playwright.expect, 205
-    expect.set_options(timeout=30_000)
+    node, count = cluster.node(0), 205
     page = browser.new_context(locale="en-GB").new_page()
 
     def task_ids(state: str) -> list[str]:
@@ -557,6 +561,8 @@ def test_tasks_are_listed_page_by_page(make_cluster: MakeCluster, browser: Brows
             expect(rows).to_have_count(shown)
         assert rows.evaluate_all("rows => rows.map(row => row.dataset.key)") == task_ids(state)
         assert more.count() == card.locator("[role=alert]").count() == 0
+
+    assert page.evaluate(COUNT_RENDERED_CELLS) == 0, "rebuilding unchanged rows freezes the page on a slow machine"
 
     # An operator who works through the last page must not be sent back to the first.
     rows.last.get_by_text("Cancel").click()
@@ -700,10 +706,10 @@ def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: l
         operator.get_by_role("link", name=translations["view.services"], exact=True).click()
         web = operator.get_by_role("region", name="web")
         web.locator("header").get_by_text(f"1 {translations['health.critical']}").wait_for()
-        playwright.expect(web.locator("tbody th")).to_have_text(["web-1", "web-2", "web-0"])
+        expect(web.locator("tbody th")).to_have_text(["web-1", "web-2", "web-0"])
         web.get_by_text(f"critical {XSS_PAYLOAD}", exact=True).wait_for()
     operator.get_by_role("button", name="Unhealthy").click()
-    playwright.expect(operator.locator(".catalog h2")).to_have_text(["web"])
+    expect(operator.locator(".catalog h2")).to_have_text(["web"])
 
     open_view(operator, "sessions")
     operator.get_by_role("link", name="app/leader").click()
@@ -714,7 +720,7 @@ def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: l
     operator.locator(".line", has_text="deployer").get_by_role("button", name="Unlock").click()
     operator.get_by_role("dialog").get_by_text("lock delay").wait_for()
     operator.get_by_role("dialog").get_by_role("button", name="Release lock").click()
-    playwright.expect(operator.locator(".line", has_text="deployer")).to_have_count(0)
+    expect(operator.locator(".line", has_text="deployer")).to_have_count(0)
     assert operator.locator("img[src=x]").count() == 0 and not errors
 
 
@@ -733,10 +739,8 @@ def test_consul_agents(up: UpCommand, operator: Page, errors: list[object], tmp_
             operator.locator("header select").select_option(language)
             operator.get_by_role("link", name=title, exact=True).click()
             rows.first.get_by_text("secret").wait_for()
-            playwright.expect(rows.first.locator("> *")).to_contain_text(
-                ["shop-1", "10.0.1.1", *cells, "cart", XSS_PAYLOAD]
-            )
-            playwright.expect(rows.filter(has_text=server)).to_have_count(3)
+            expect(rows.first.locator("> *")).to_contain_text(["shop-1", "10.0.1.1", *cells, "cart", XSS_PAYLOAD])
+            expect(rows.filter(has_text=server)).to_have_count(3)
     operator.get_by_role("searchbox").fill("商店")
     operator.get_by_text("No matching agents.").wait_for()
     operator.get_by_role("searchbox").fill("SHOP")
@@ -769,8 +773,7 @@ def start_cluster_in_zones(make_cluster: MakeCluster, directory: Path) -> Cluste
 
 
 def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
-    cluster, expect = start_cluster_in_zones(make_cluster, tmp_path), playwright.expect
-    expect.set_options(timeout=30_000)
+    cluster = start_cluster_in_zones(make_cluster, tmp_path)
     shard_command = ("--token-file", str(tmp_path / "operators"))
     eventually(lambda: cluster.command("shard", "list", *shard_command).returncode == 0, "the cluster has formed")
     page, errors = browser.new_context(locale="en-GB").new_page(), list[object]()
@@ -843,8 +846,7 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
 
 
 def test_eventual_view_works_without_a_quorum(make_cluster: MakeCluster, browser: Browser) -> None:
-    cluster, expect = start_cluster(make_cluster), playwright.expect
-    expect.set_options(timeout=30_000)
+    cluster = start_cluster(make_cluster)
     first, *others = cluster.nodes
     call(first, "ann/add", "all", item="tea")
     page, errors = browser.new_context(locale="en-GB").new_page(), list[object]()

@@ -6,23 +6,19 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
 
 import pytest
 from click.testing import CliRunner
+from playwright.sync_api import Page, Route, ViewportSize
 
 from quorate.cli.lab.lab import lab
 from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
 from quorate.lab.player.text import to_json
-from tests.support.programs import require_program
-
-if TYPE_CHECKING:
-    from playwright.sync_api import Page, Route, ViewportSize
+from tests.support.e2e.browser import chromium
 
 pytestmark = pytest.mark.needs("chromium")
-playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 LAPTOP: ViewportSize = {"width": 1366, "height": 768}
 PHONE: ViewportSize = {"width": 375, "height": 740}
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
@@ -57,16 +53,13 @@ def errors() -> list[object]:
 @pytest.fixture(scope="module")
 def window(url: str, errors: list[object]) -> Iterator[Page]:
     """Open one window for all tests, because opening it costs more than most of them."""
-    with playwright.sync_playwright() as driver:
-        arguments = ["--no-sandbox", "--disable-gpu"]
-        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=arguments)
+    with chromium() as browser:
         page = browser.new_page(locale="en-GB", permissions=["clipboard-read", "clipboard-write"])
         page.set_default_timeout(90_000)
         page.on("pageerror", errors.append)
         page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
         page.on("console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None)
         yield page
-        browser.close()
 
 
 @pytest.fixture

@@ -18,15 +18,15 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Page, expect
 
 import quorate
+from tests.support.e2e.browser import chromium
 from tests.support.e2e.cluster import Cluster, Node, eventually, running
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.shards import change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
-from tests.support.programs import require_program
 
 pytestmark = pytest.mark.processes
 
@@ -78,8 +78,7 @@ def buy(page: Page, customer: str, count: int, card: str) -> None:
 @pytest.mark.needs("chromium")
 def test_page_follows_orders_and_a_late_charge_is_refused(tmp_path: Path) -> None:
     errors: list[object] = []
-    with start("orders_demo.py", "--page", "0") as urls, sync_playwright() as driver:
-        browser = driver.chromium.launch(executable_path=require_program("chromium"), args=["--no-sandbox"])
+    with start("orders_demo.py", "--page", "0") as urls, chromium() as browser:
         ledger_url, url = next(urls), next(urls)
         buyer, observer = browser.new_page(), browser.new_page()
         for page in (buyer, observer):

@@ -11,10 +11,10 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, expect, sync_playwright
+from playwright.sync_api import Browser, expect
 
+from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
-from tests.support.programs import require_program
 
 pytestmark = pytest.mark.integration  # The build is slow. `test_links.py` checks links and navigation without it.
 
@@ -39,8 +39,8 @@ def site_url(site: Path) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    with sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=require_program("chromium"))
+    with chromium() as browser:
+        yield browser
 
 
 def test_links_to_code_lead_to_published_copies(site: Path) -> None:

@@ -23,6 +23,22 @@ export function draw(tag, attributes = {}, ...children) {
   return populate(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
+const memos = new WeakMap(); // element -> { version, build }
+
+/** Let `update` create an element's children with `build`, unless the page already shows them for equal JSON `inputs`. */
+export function memoize(element, inputs, build) {
+  element.dataset.memoized = "";
+  memos.set(element, { version: JSON.stringify(inputs), build });
+  return element;
+}
+
+/** Create the children of the memoized elements in a subtree that is new to the page. */
+function buildMemoized(node) {
+  for (const element of [node, ...(node.querySelectorAll?.("[data-memoized]") ?? [])]) {
+    if (memos.get(element)) update(element, memos.get(element).build());
+  }
+}
+
 /** Replace an element's children. Matching nodes are patched in place, which preserves focus, selection and typed input. */
 export function update(element, ...children) {
   const newChildren = children.flat(9).filter((child) => child !== null && child !== undefined && child !== false);
@@ -32,6 +48,7 @@ export function update(element, ...children) {
     let match = cursor;
     while (match && !isSameNode(match, node)) match = match.nextSibling;
     if (!match) {
+      buildMemoized(node);
       element.insertBefore(node, cursor);
       continue;
     }
@@ -56,6 +73,9 @@ function patchNode(target, source) {
     if (target.data !== source.data) target.data = source.data;
     return;
   }
+  const memo = memos.get(source);
+  if (memo && memo.version === memos.get(target)?.version) return;
+  memos.set(target, memo);
   for (const { name } of [...target.attributes]) {
     if (!source.hasAttribute(name) && name !== "open" && name !== "style") target.removeAttribute(name);
   }
@@ -67,5 +87,5 @@ function patchNode(target, source) {
   if (target.nodeName === "SELECT" && target !== document.activeElement) {
     update(target, ...source.childNodes);
     target.value = source.value;
-  } else update(target, ...source.childNodes);
+  } else update(target, memo ? memo.build() : [...source.childNodes]);
 }

@@ -2,6 +2,7 @@
 
 const WINDOW_MS = 10 * 60_000; // how long plot points are retained
 const SAMPLES_MS = 5_000;
+const REFRESH_PAUSE_FACTOR = 4; // a refresh waits this many times as long as the last render took
 
 export const state = {
   hello: null, // the logged-in user and the node that serves this page
@@ -17,6 +18,8 @@ export const state = {
 
 let render = () => {};
 let isRenderScheduled = false;
+let nextRefreshAt = 0;
+let refreshTimer = null;
 
 export function setRenderer(draw) {
   render = draw;
@@ -28,8 +31,18 @@ export function scheduleRender() {
   isRenderScheduled = true;
   requestAnimationFrame(() => {
     isRenderScheduled = false;
+    clearTimeout(refreshTimer);
+    const start = performance.now();
     render();
+    const end = performance.now();
+    nextRefreshAt = end + REFRESH_PAUSE_FACTOR * (end - start);
   });
+}
+
+/** Render a change that the user did not cause. Large views are refreshed less often, which leaves time for input. */
+function scheduleRefresh() {
+  clearTimeout(refreshTimer);
+  refreshTimer = setTimeout(scheduleRender, nextRefreshAt - performance.now());
 }
 
 const perSecond = (now, before, ms) => (ms > 0 ? Math.max(now - before, 0) / (ms / 1000) : 0);
@@ -46,7 +59,7 @@ export function onStreamEvent(event, data) {
   else if (event === "events") state.events = data;
   else if (event === "history") state.points = pointsOf(data);
   else if (event === "now") applyReports(data.reports);
-  scheduleRender();
+  scheduleRefresh();
 }
 
 function applyReports(reports) {

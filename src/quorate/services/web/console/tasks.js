@@ -2,11 +2,11 @@
 //
 // The lists are not polled, because each request for them is recorded in the audit log.
 
-import { make } from "./base.js";
+import { make, memoize } from "./base.js";
 import { runAction, confirm } from "./dialogs.js";
 import { request } from "./node.js";
 import { scheduleRender, canModify, services } from "./state.js";
-import { number, t, time } from "./words.js";
+import { language, number, t, time } from "./words.js";
 
 const PAGE_SIZE = 100;
 const MAX_PAGE_SIZE = 1000; // the most that a node returns
@@ -54,11 +54,9 @@ function details(task) {
   );
 }
 
-function row(task) {
+function cells(task) {
   const at = task.due_at ?? task.failed_at;
-  return make(
-    "tr",
-    { "data-key": task.id },
+  return [
     make("td", {}, details(task)),
     make("td", {}, at && time(Date.parse(at))),
     make("td", {}, number(task.attempts)),
@@ -69,7 +67,14 @@ function row(task) {
       (task.state === "failed" || task.attempts > 0) && make("button", { type: "button", onclick: () => change("retry", task) }, t("task.retry")),
       make("button", { type: "button", onclick: () => change("cancel", task) }, t("cancel")),
     ),
-  );
+  ];
+}
+
+/** Build only the rows that have changed, because the page is rendered every second and 400 rows take 0.2 s. */
+function tableBody(tasks) {
+  const presentation = [language, new Date().toDateString()]; // `time` omits today's date
+  const row = (task) => memoize(make("tr", { "data-key": task.id }), [task, presentation], () => cells(task));
+  return make("tbody", {}, tasks.map(row));
 }
 
 function card(taskState) {
@@ -80,7 +85,7 @@ function card(taskState) {
     { className: "card", "data-key": taskState, "aria-label": t(`tasks.${taskState}`), "aria-busy": String(list.isLoading) },
     make("h2", {}, t(`tasks.${taskState}`)),
     list.problem && make("p", { className: "bad", role: "alert" }, t("shards.failed", { problem: list.problem })),
-    list.tasks.length > 0 && make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, head), make("tbody", {}, list.tasks.map(row)))),
+    list.tasks.length > 0 && make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, head), tableBody(list.tasks))),
     list.tasks.length === 0 && !list.next && !list.problem && make("p", { className: "quiet" }, t(list.isLoading ? "waiting" : `tasks.${taskState}.none`)),
     list.next && make("button", { type: "button", disabled: list.isLoading, onclick: () => load(taskState, list, list.next) }, t("more")),
   );
