@@ -50,19 +50,21 @@ def pause(seconds: float) -> None:
 
 
 def eventually(
-    check: Callable[[], Value | None], description: str, within_s: float = READY_TIMEOUT_S, every_s: float = 0.02
+    check: Callable[[], Value | None], description: str, within_s: float = READY_TIMEOUT_S, every_s: float | None = None
 ) -> Value:
     """Poll `check` and return its first truthy result.
 
+    By default, the interval grows from 0.02 s to 0.1 s, because polling takes CPU time from the nodes.
     On timeout, raise an AssertionError that includes `description`.
     """
-    deadline_s = time.monotonic() + within_s
+    start_s = time.monotonic()
     while True:
         value = check()
         if value:
             return value
-        assert time.monotonic() < deadline_s, f"timed out after {within_s:g} s waiting until: {description}"
-        pause(every_s)
+        elapsed_s = time.monotonic() - start_s
+        assert elapsed_s < within_s, f"timed out after {within_s:g} s waiting until: {description}"
+        pause(every_s or min(0.02 + elapsed_s / 10, 0.1))
 
 
 class PortReservation:
