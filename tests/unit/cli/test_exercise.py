@@ -57,7 +57,7 @@ def test_reference_solution_passes(name: str) -> None:
     ("name", "change"),
     [
         (PAXOS, ("< self.promised:\n            return False,", "<= self.promised:\n            return False,")),
-        (RAFT, ("== leader_term", "== leader_term or copies == cluster_size")),
+        (RAFT, ("== leader_term", ">= leader_term - 1 or copies == cluster_size")),
         (TWO_PHASE, (CORRECTIONS[TWO_PHASE][1][1], "None")),
         (LOCK, ("return self.on_write(token)", "return self.on_write(token) or True")),
     ],
@@ -103,11 +103,18 @@ def test_starter_fails_with_a_short_run_for_the_player(name: str, violated: str,
         (LOCK, CORRECTIONS[LOCK][1][::-1], "lost update"),
         (LOCK, ("token < ", "token <= "), "progress"),
         (LOCK, (CORRECTIONS[LOCK][1][1], "import time; self.token = time.monotonic_ns()"), "token source"),
+        (LOCK, ('self.disk.get("token", 0) + 1', '__import__("time").monotonic_ns()'), "token source"),
     ],
 )
 def test_wrong_solution_is_explained(name: str, change: tuple[str, str], violated: str) -> None:
     output = check(edit(reference(name), change))
     assert f"Failed: {EXERCISES[name].explanations[violated]} {violated}: " in " ".join(output.split())
+
+
+def test_old_raft_entry_on_four_of_five_nodes_can_be_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.lab.exercises.check._shrink", lambda exercise, new_trial, failure: failure)
+    source = edit(reference(RAFT), ("== leader_term", "== leader_term or copies > cluster_size // 2 + 1"))
+    assert "leader completeness: node 5 was elected in term 4" in check(source)
 
 
 @pytest.mark.parametrize("at_import", [False, True])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from itertools import product
 from typing import Final, Literal
 
@@ -36,6 +36,16 @@ class _Message:
     edit_count: int = 0
 
 
+@cache
+def _issued_tokens(solution: Solution) -> dict[tuple[bytes, int], int]:
+    """Return the tokens of all trials so far, by the disk at the lock service's start and the grants since then.
+
+    The trials share this record, because a service that writes on every grant never starts from the same disk twice
+    within one trial.
+    """
+    return {}
+
+
 class FencedLock(System):
     """A lock service, a storage service and two clients. A write makes a client acquire the lock and edit."""
 
@@ -50,16 +60,17 @@ class FencedLock(System):
         self._edits: list[RecordedTransaction] = []
         self._tokens: dict[int, int] = {}
         self._on_mistake = run.on_mistake
-        self._start_disk: bytes | None = None
-        """The disk from which the lock service has started, until it issues a token."""
-        self._first_tokens: dict[bytes, int] = {}
+        self._start_disk = b""
+        """The disk from which the lock service has started."""
+        self._grants_since_start = 0
+        self._issued_tokens = _issued_tokens(solution)
 
     def name(self, node: int) -> str:
         return ("lock", "storage", "Ann", "Bob")[node - 1]
 
     def start(self, node: int) -> None:
         if node == LOCK:
-            self._start_disk = self._services[LOCK].saved_disk
+            self._start_disk, self._grants_since_start = self._services[LOCK].saved_disk, 0
         if node in self._services:
             self._services[node].start()
 
@@ -72,9 +83,9 @@ class FencedLock(System):
         if self._lease is not None or LOCK in self.run.crashed:
             return Text("{client} cannot acquire the lock now.", client=self.name(node))
         token = self._services[LOCK].call("on_grant", returns=_TOKEN)
-        disk, self._start_disk = self._start_disk, None
-        if disk is not None and (earlier := self._first_tokens.setdefault(disk, token)) != token:
-            report = f"on_grant() returned {earlier} and {token} after two starts from the same disk"
+        self._grants_since_start += 1
+        if (earlier := self._issued_tokens.setdefault((self._start_disk, self._grants_since_start), token)) != token:
+            report = f"on_grant() returned {token}, but {earlier} after another start from the same disk"
             self._on_mistake(Violation("token source", report))
         self._lease = node, self.run.now_ms + TTL_MS
         self._send(LOCK, node, _Message("granted", len(self._holders), token), "response")

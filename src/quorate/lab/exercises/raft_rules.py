@@ -84,6 +84,11 @@ class _Invariants(RaftInvariants):
 
     An entry of an earlier term may be committed if no node without it can be elected, for example because every node
     has it (Raft paper, section 5.4.2). The check "election restriction" decides that.
+
+    In particular, the leader of term T may commit an entry of term T - 1 that a majority has acknowledged in term T.
+    The first later leader without the entry would need a vote from that majority, so its log would have to end either
+    in term T - 1, at or after the entry, or in a later term, whose leader had the entry. By log matching, both logs
+    contain the entry. Figure 8 needs a term between the entry's and the leader's.
     """
 
     def __init__(self, group: GroupInvariants, trial: Trial) -> None:
@@ -195,18 +200,20 @@ def _delay_vote_request(trial: Trial) -> None:
 
 
 def _figure_8(trial: Trial) -> None:
-    _elect(trial, (1, 2))
-    trial.settle((1, 2))
-    trial.settle((1, 3))
+    """Copy an entry of term 1 to all nodes but one in term 3. That node has an entry of term 2, and wins term 4."""
+    _, *followers, rival = trial.nodes
+    _elect(trial, (1, *followers))
+    trial.settle((1, *followers))
+    trial.settle((1, rival))
     trial.do("write:1")
     trial.drop_all()
-    _elect(trial, (3, 2))
+    _elect(trial, (rival, *followers))
     trial.drop_all()
-    _elect(trial, (1, 2))
-    trial.settle((1, 2), lambda each: each.sender == 2 or _status(trial, 2).last_index < 2)
+    _elect(trial, (1, *followers))
+    trial.settle((1, *followers), lambda each: each.receiver == 1 or _status(trial, each.receiver).last_index < 2)
     trial.drop_all()
-    _elect(trial, (3, 2))
-    trial.settle((3, 2))
+    _elect(trial, (rival, *followers))
+    trial.settle((rival, *followers))
 
 
 def _change_leaders(seed: int, trial: Trial) -> None:
@@ -226,6 +233,7 @@ def _schedules() -> Iterator[tuple[int, Callable[[Trial], None]]]:
     yield from ((3, partial(_return_with_longer_log, campaigns)) for campaigns in (True, False))
     yield from ((3, partial(_split_vote, *order)) for order in ((1, 3), (3, 1)))
     yield from ((3, script) for script in (_miss_entry, _delay_vote_request, _figure_8))
+    yield 5, _figure_8  # Even more copies than a bare majority do not make an old entry safe.
     for seed in range(10):
         yield (3 if seed < 8 else 5), partial(_change_leaders, seed)
 

@@ -18,7 +18,7 @@ class LockService:
         self.token = 0
 
     def on_grant(self) -> int:
-        """Return the fencing token for a new holder of the lock."""
+        """Return the fencing token for a new holder of the lock. Use no clock and no random numbers."""
         self.token += 1
         return self.token
 
