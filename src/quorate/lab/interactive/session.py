@@ -1,4 +1,7 @@
-"""Applies a reader's actions to one run, or to two runs that share their clock, writes, crashes and partitions."""
+"""Applies a reader's actions to one run, or to the two runs of a side-by-side comparison of protocols.
+
+The two runs share their clock, writes, crashes and partitions.
+"""
 
 from __future__ import annotations
 

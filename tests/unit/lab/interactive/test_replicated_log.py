@@ -87,3 +87,32 @@ def test_broken_run_continues_until_the_committed_entry_is_overwritten(name: str
 def test_broken_split_vote_ends_with_two_leaders_of_one_term() -> None:
     states = [node.state for node in load_demo("split-vote").run(True).frames[-1].nodes]
     assert [str(state.term) for state in states if state.emphasis == "leader"] == ["term 1", "term 1"]
+
+
+def test_restarted_node_forgets_which_entries_are_committed(log: ReplicatedLog) -> None:
+    """See https://github.com/ongardie/raftscope/issues/12."""
+    run, follower = log.run, elect(log) % 3 + 1
+    run.apply(Action("write"))
+    step_until(run, lambda: log.processes[follower].applied_values and not run.has_disk_writes)
+    for name in ("crash", "restart"):
+        run.apply(Action(name, (follower,)))
+    assert log.view(follower).log[-1].state == "durable"
+    step_until(run, lambda: log.view(follower).log[-1].state == "committed")
+
+
+def test_partition_right_after_a_commit_keeps_the_write_and_raises_the_term(log: ReplicatedLog) -> None:
+    """See issues 1 and 17 of https://github.com/benbjohnson/thesecretlivesofdata."""
+    run, old = log.run, elect(log)
+    term, shown_term = log.processes[old].status.term, str(log.view(old).term)
+    run.apply(Action("write"))
+    step_until(run, lambda: log.acknowledged_by)
+    for name in ("partition", "write"):
+        run.apply(Action(name, (old,)))
+    step_until(run, lambda: log.leader() not in (None, old))
+    new = elect(log)
+    assert log.processes[new].status.term > term
+    assert str(log.view(new).term) != shown_term
+    assert [entry.state for entry in log.view(old).log[-2:]] == ["committed", "durable"]
+    for name in ("heal", "write"):
+        run.apply(Action(name))
+    step_until(run, lambda: all(process.applied_values == ["A", "C"] for process in log.processes.values()))

@@ -1,4 +1,7 @@
-"""Records a demo that is not a script of the laboratory, for both its space-time diagram and the player."""
+"""Records a demo's events with a sentence for each, for its space-time diagram and the player.
+
+Demos that a reader can take over in the laboratory use `script` instead.
+"""
 
 from __future__ import annotations
 
