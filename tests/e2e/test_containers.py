@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import threading
@@ -15,6 +17,7 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
@@ -37,6 +40,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 AGENT_MANIFESTS = MANIFESTS / "consul-agents"
 SERVICE = "quorate.quorate.svc"
+ACCOUNTS = "/api/v1/namespaces/quorate/serviceaccounts"
+STATEFUL_SETS = "/apis/apps/v1/namespaces/quorate/statefulsets"
 
 
 def copy_manifests(directory: Path, *, with_consul: bool) -> Path:
@@ -69,7 +74,7 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
             create(item)
 
         # Pod Security is enforced on pods only, so create what the StatefulSet controller would.
-        [spec, _] = [item["spec"] for item in objects if item["kind"] == "StatefulSet"]
+        [spec, data_spec] = [item["spec"] for item in objects if item["kind"] == "StatefulSet"]
         [claim] = spec["volumeClaimTemplates"]
         create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim})
         name, pod_spec = claim["metadata"]["name"], spec["template"]["spec"]
@@ -85,8 +90,68 @@ def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: P
         api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "quorate-agents"}})
         for item in render(AGENT_MANIFESTS):
             create(item, "quorate-agents")
+
+        # The hook gets a token that is bound to its pod, and the certificate with which to verify the server.
+        data_pod_spec = data_spec["template"]["spec"]
+        data_pod_spec["volumes"].append(pod_spec["volumes"][-1])
+        create({**pod, "metadata": {"name": "quorate-data-101"}, "spec": data_pod_spec})
+        token = issue_token(api, data_pod_spec["serviceAccountName"], "quorate-data-101")
+        check_drain_permissions(api, token)
+        (manifests / "data-nodes" / "token").write_text(token)
+        shutil.copy(tmp_path / "api" / "apiserver.crt", manifests / "data-nodes" / "ca.crt")
+        check_drain_decisions(api, manifests / "data-nodes" / "pre_stop.py")
     finally:
         api.close()
+
+
+def issue_token(api: ApiServer, account: str, pod: str = "") -> str:
+    spec = {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod}} if pod else {}
+    return str(api.call("POST", f"{ACCOUNTS}/{account}/token", {"spec": spec})["status"]["token"])
+
+
+def check_drain_permissions(api: ApiServer, token: str) -> None:
+    """Check that the token allows only one request more than that of an account without roles."""
+    api.call("POST", ACCOUNTS, {"metadata": {"name": "unprivileged"}})
+    unprivileged = issue_token(api, "unprivileged")
+
+    def rules(bearer: str, namespace: str) -> list[object]:
+        path, review = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", {"spec": {"namespace": namespace}}
+        status = api.call("POST", path, review, authorization=f"Bearer {bearer}")["status"]
+        return [*status["resourceRules"], *status["nonResourceRules"]]
+
+    def extra_rules(namespace: str) -> list[object]:
+        common = rules(unprivileged, namespace)
+        return [rule for rule in rules(token, namespace) if rule not in common]
+
+    eventually(lambda: extra_rules("quorate"), "the role is in effect", TIMEOUT_S)
+    assert extra_rules("quorate") == [
+        {"verbs": ["get"], "apiGroups": ["apps"], "resources": ["statefulsets"], "resourceNames": ["quorate-data"]}
+    ]
+    assert not extra_rules("quorate-agents")
+    for method, path in [
+        ("GET", STATEFUL_SETS),
+        ("GET", f"{STATEFUL_SETS}/quorate"),
+        ("PUT", f"{STATEFUL_SETS}/quorate-data/scale"),
+        ("DELETE", f"{STATEFUL_SETS}/quorate-data"),
+        ("GET", "/api/v1/namespaces/quorate/secrets/quorate-tls"),
+    ]:
+        with pytest.raises(ApiError, match="HTTP 403"):
+            api.call(method, path, authorization=f"Bearer {token}")
+
+
+def check_drain_decisions(api: ApiServer, hook: Path) -> None:
+    """Run the second data pod's hook against the API server. Only the address that it connects to is replaced."""
+    connect = socket.create_connection
+    environment = {"POD_INDEX": "101", "POD_NAMESPACE": "quorate", "QUORATE_NODE": "quorate-data-101", "no_proxy": "*"}
+    with (
+        patch.dict(os.environ, environment),
+        patch("socket.create_connection", lambda _, *options: connect(("127.0.0.1", api.port), *options)),
+    ):
+        is_scaled_away = runpy.run_path(str(hook))["is_scaled_away"]
+        for replicas in (3, 2, 1, 0):
+            scale = {"metadata": {"name": "quorate-data"}, "spec": {"replicas": replicas}}
+            api.call("PUT", f"{STATEFUL_SETS}/quorate-data/scale", scale)
+            assert is_scaled_away() == (replicas == 1)
 
 
 def test_network_policy_admits_the_documented_connections() -> None:

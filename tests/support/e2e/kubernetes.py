@@ -36,7 +36,7 @@ class ApiServer:
     def __init__(self, directory: Path, etcd_urls: Sequence[str], flags: Sequence[str] = ()) -> None:
         directory.mkdir()
         self._reservation = PortReservation()
-        [self._port] = self._reservation.take(1)
+        [self.port] = self._reservation.take(1)
         self._token = secrets.token_hex(16)
         self._log_path = directory / "kube-apiserver.log"
         self._process: subprocess.Popen[bytes] | None = None
@@ -51,7 +51,7 @@ class ApiServer:
             require_program("kube-apiserver"),
             f"--etcd-servers={','.join(etcd_urls)}",
             "--bind-address=127.0.0.1",
-            f"--secure-port={self._port}",
+            f"--secure-port={self.port}",
             f"--cert-dir={directory}",
             # A loopback address cannot be advertised. Nothing connects to this documentation address.
             "--advertise-address=192.0.2.1",
@@ -90,7 +90,7 @@ class ApiServer:
             print(self._log_path.read_text(errors="replace")[-LOG_TAIL_CHARACTERS:])
 
     def _send(self, method: str, path: str, body: object, headers: Mapping[str, str]) -> HTTPSConnection:
-        connection = HTTPSConnection("127.0.0.1", self._port, timeout=TIMEOUT_S, context=self._tls)
+        connection = HTTPSConnection("127.0.0.1", self.port, timeout=TIMEOUT_S, context=self._tls)
         all_headers = {"authorization": f"Bearer {self._token}", "content-type": "application/json", **headers}
         connection.request(method, path, None if body is None else json.dumps(body), all_headers)
         return connection
