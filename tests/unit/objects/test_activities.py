@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from types import ModuleType
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -191,6 +192,18 @@ def test_activities_are_found_through_packages_and_classes() -> None:
 
     # Like the client of an RPC library, a mock has every attribute.
     assert UserCode([Cart, Mock()]).activities.keys() == {"charge", "hang"}
+
+
+def test_cached_activity_is_rejected() -> None:
+    class Cart(quorate.Object):
+        def check_out(self) -> None:
+            self.later().run(cache(charge), "1", 5)
+
+    with pytest.raises(TypeError, match="charge: an activity must be a function"):
+        UserCode([cache(charge)])
+    with pytest.raises(TypeError, match="charge: an activity must be a function"):
+        Cart().check_out()
+    assert UserCode([cache(charge), charge]).activities.keys() == {"charge"}, "a cache for direct calls is harmless"
 
 
 def test_every_kind_of_task_has_callbacks(server: Server, shop: Objects) -> None:

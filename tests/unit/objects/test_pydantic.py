@@ -329,6 +329,25 @@ class Unchecked:
     count: pydantic.PositiveInt
 
 
+Excluded = Annotated[str, Field(exclude=True)]
+
+
+@dataclass
+class Badge:
+    pin: Excluded
+
+
+@pydantic.dataclasses.dataclass
+class ValidatedBadge:
+    pin: str = Field(exclude=True)
+
+
+@pytest.mark.parametrize("hint", [Excluded, Excluded | None, list[Badge], ValidatedBadge])
+def test_exclude_outside_a_model_is_refused(hint: Any) -> None:
+    with pytest.raises(TypeError, match=r"Holder\.value: .* only in a pydantic BaseModel"):
+        object_type_of(holder(hint))
+
+
 def test_definitions_that_would_lose_data_or_checks_are_refused() -> None:
     for hint, message in [(Private, "private attribute"), (Open, "undeclared fields"), (Box[set[int]], "a set's")]:
         with pytest.raises(TypeError, match=message):

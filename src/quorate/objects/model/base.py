@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -134,6 +135,15 @@ def is_transaction(function: object) -> bool:
 
 def is_activity(function: object) -> bool:
     return type(function) is FunctionType and hasattr(function, ACTIVITY_ATTR)
+
+
+def reject_wrapped_activity(value: object) -> None:
+    """Raise `TypeError` if a decorator has replaced an activity with an object that is not a function."""
+    if not is_activity(value) and inspect.getattr_static(value, ACTIVITY_ATTR, None) is not None:
+        raise TypeError(
+            f"{getattr(value, '__name__', value)}: an activity must be a function, but a decorator such as "
+            "functools.cache has replaced it: move that decorator to a helper function that the activity calls"
+        )
 
 
 def receiver_count(function: object) -> int:

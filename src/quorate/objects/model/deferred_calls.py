@@ -26,6 +26,7 @@ from quorate.objects.model.base import (
     is_activity,
     is_transaction,
     receiver_count,
+    reject_wrapped_activity,
 )
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import (
@@ -275,6 +276,7 @@ class TaskBuilder:
         elif is_transaction(function):
             url, body = encode_transaction(function, args, kwargs)
         else:
+            reject_wrapped_activity(function)
             name = getattr(function, "__name__", type(function).__name__)
             raise UnsupportedOperation(f"{name} is not decorated with @quorate.transaction or @quorate.activity")
         return self._schedule(url, body, _call_headers(args, kwargs), function)

@@ -16,7 +16,14 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, cast
 
-from quorate.objects.model.base import ACTIVITY_ATTR, ObjectBase, is_activity, is_transaction, public_base
+from quorate.objects.model.base import (
+    ACTIVITY_ATTR,
+    ObjectBase,
+    is_activity,
+    is_transaction,
+    public_base,
+    reject_wrapped_activity,
+)
 from quorate.objects.model.errors import is_user_file
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
@@ -41,7 +48,8 @@ class UserCode:
         self.object_types: dict[str, ObjectType[Any]] = {}
         self.transactions: dict[str, RemoteFunction] = {}
         self.activities: dict[str, RemoteFunction] = {}
-        for definition in filter(callable, definitions):  # Inspecting Django's lazy settings would evaluate them.
+        callables = [*filter(callable, definitions)]  # Inspecting Django's lazy settings would evaluate them.
+        for definition in callables:
             if isinstance(definition, type) and issubclass(definition, ObjectBase):
                 if (
                     definition is not public_base(definition)
@@ -59,6 +67,10 @@ class UserCode:
         ]
         for function in _used_activities([*members, *(each.run for each in self.transactions.values())]):
             self._add_activity(function)
+        served = {id(function.run) for function in self.activities.values()}
+        for definition in callables:
+            if id(inspect.getattr_static(definition, "__wrapped__", None)) not in served:
+                reject_wrapped_activity(definition)
         if clashes := self.object_types.keys() & self.transactions.keys():
             raise TypeError(f"a class and a transaction would both be served at /{min(clashes)}: rename one of them")
         declarations = [f"{name} {object_type.declaration}" for name, object_type in sorted(self.object_types.items())]

@@ -223,6 +223,8 @@ class ObjectType(Generic[O]):
         """The type of each state field."""
         _check_attributes(cls, hints)
         self._inspect_fields()
+        for name in self.hints:
+            _check_not_excluded(hints[name], f"{cls.__name__}.{name}")
         self.indexes = {name: self._define_index(name) for name in cls._quorate_indexes}
         self.methods = {
             name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
@@ -639,6 +641,18 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
             raise TypeError(
                 f"{label} has no type annotation, so it would not be stored: write `{name}: "
                 f"{field}`, or `{name}: ClassVar = ...` for a class constant"
+            )
+
+
+def _check_not_excluded(hint: Any, label: str) -> None:
+    """Raise `TypeError` for pydantic's `Field(exclude=True)` outside a model, where reads would ignore it."""
+    parts = [*walk_types([hint], into_models=False)]
+    parts += [field.default for part in parts if dataclasses.is_dataclass(part) for field in dataclasses.fields(part)]
+    for part in parts:
+        if derives_from(type(part), "FieldInfo") and (part.exclude or getattr(part, "exclude_if", None)):
+            raise TypeError(
+                f"{label}: Field(exclude=...) hides a value only in a pydantic BaseModel: move the field into one, or "
+                "remove `exclude` and declare the class with `allow_read=False, allow_list=False`"
             )
 
 
