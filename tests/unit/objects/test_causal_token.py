@@ -101,10 +101,10 @@ def test_context_with_many_gaps_is_rounded_up() -> None:
 def token_of_all_shards(node_count: int, write_count: int) -> ClientToken:
     """Return the token of a restored cluster's session during which each node has made `write_count` writes."""
     random, width = Random(0), SLOT_COUNT // MAX_SHARDS
-    dots = {random.randbytes(5).hex(): random.randrange(1, 10**7) for _ in range(node_count)}
+    dots = {f"n{node}r{random.randrange(1 << 48):x}": random.randrange(1, 10**7) for node in range(node_count)}
     contexts = []
     for start in range(0, SLOT_COUNT, width):
-        bounds: dict[str, tuple[int, ...]] = {"former": (0, SEALED), "lost": (3, 9, 11, 20)}
+        bounds: dict[str, tuple[int, ...]] = {"n0rf": (0, SEALED), "n1rf": (3, 9, 11, 20)}
         bounds |= {name: (0, dots[name] + random.randrange(write_count)) for name in random.sample([*dots], 3)}
         contexts.append(SlotContext(start, start + width, CausalContext(bounds)))
     indexes = tuple((shard + 1000, 10**9 + random.randrange(10**7)) for shard in range(MAX_SHARDS))
@@ -112,7 +112,7 @@ def token_of_all_shards(node_count: int, write_count: int) -> ClientToken:
 
 
 @pytest.mark.parametrize(
-    ("node_count", "write_count", "limit"), [(3, 1000, 3500), (15, 1000, 4096), (100, 10**6, 7500)]
+    ("node_count", "write_count", "limit"), [(3, 1000, 3500), (15, 1000, 4096), (100, 10**6, 6500)]
 )
 def test_token_of_all_shards_fits_in_a_header(node_count: int, write_count: int, limit: int) -> None:
     token = token_of_all_shards(node_count, write_count)
@@ -123,8 +123,17 @@ def test_token_of_all_shards_fits_in_a_header(node_count: int, write_count: int,
 def test_token_of_an_old_cluster_fits_in_a_header() -> None:
     token = token_of_all_shards(100, 10**6)
     for part in token.contexts:
-        part.context.bounds.update({f"former{number:04}": (0, SEALED) for number in range(50)})
+        part.context.bounds.update(
+            {f"n{number}r{Random(number).randrange(1 << 48):x}": (0, SEALED) for number in range(50)}
+        )
     assert len(str(token)) < 8000
+    assert parse_client_token(str(token)) == token
+
+
+@pytest.mark.parametrize("name", ["other", "n01r1", "n1r01", "n1r0", "n1rA", "n1r" + "f" * 17])
+def test_compression_keeps_unusual_replica_ids(name: str) -> None:
+    token = token_of_all_shards(15, 1000)
+    token.contexts[0].context.bounds[name] = (0, 1)
     assert parse_client_token(str(token)) == token
 
 
@@ -135,7 +144,7 @@ def test_largest_indexes_of_all_shards_fit_in_three_kibibytes() -> None:
 
 
 def test_damaged_compressed_token_raises_only_value_errors() -> None:
-    text = str(token_of_all_shards(3, 1000))
+    text = str(token_of_all_shards(15, 1000))
     for offset in range(0, len(text), 67):
         with suppress(ValueError):
             str(parse_client_token(f"{text[:offset]}A{text[offset + 1 :]}"))

@@ -70,6 +70,13 @@ def parse_problem(response: ClientResponse) -> ProblemBody:
     except msgspec.DecodeError:
         if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             return ProblemBody("too_large", response.body.decode(errors="replace").strip())
+        is_nginx_limit = response.status == HTTPStatus.BAD_REQUEST and b"Header Or Cookie Too Large" in response.body
+        if is_nginx_limit or response.status == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
+            return ProblemBody(
+                "invalid",
+                "the request's headers are too large for the node or a proxy; a session token can need 16 KiB, so "
+                "raise the proxy's limit (`large_client_header_buffers` in nginx), or list without a session",
+            )
         # A proxy also returns 503 when it loses a node that has already received the request.
         may_have_executed = response.status >= 500 and response.body != TOO_MANY_CONNECTIONS.body
         return ProblemBody(

@@ -45,7 +45,7 @@ from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.objects.protocol.causal_token import parse_client_token
-from quorate.objects.protocol.messages import NO_DEDUPLICATION
+from quorate.objects.protocol.messages import NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
@@ -307,6 +307,8 @@ class RequestSender:
                 last_error = error_from_problem(problem)
                 if problem.code == "session_lost" and self._causal_session is session:
                     self._causal_session = CausalSession()
+                if problem.error == SESSION_TOO_LARGE:
+                    session.on_overflow_reported()
                 if problem.code not in ("unavailable", "unknown"):
                     raise last_error
                 if problem.code == "unknown":

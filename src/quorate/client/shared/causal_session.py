@@ -6,7 +6,7 @@ session guarantees, but a request for one object sends only the context of its s
 
 from __future__ import annotations
 
-from quorate.objects.protocol.causal_token import ClientToken
+from quorate.objects.protocol.causal_token import OVERFLOW, ClientToken
 from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 
@@ -16,13 +16,23 @@ class CausalSession:
 
     def __init__(self) -> None:
         self._contexts = SlotContexts()
+        self._has_overflowed = False
 
     def observe(self, contexts: tuple[SlotContext, ...]) -> None:
         """Merge the contexts of a response."""
+        if contexts == OVERFLOW:
+            self._has_overflowed = True
+            return
         for part in contexts:
             self._contexts.add(part)
 
+    def on_overflow_reported(self) -> None:
+        """Continue with the recorded contexts, now that the caller knows that those of a response are missing."""
+        self._has_overflowed = False
+
     def token(self, slot: int | None) -> ClientToken:
         """Return the token for a request that concerns one slot, or all slots if `slot` is None."""
+        if self._has_overflowed:
+            return ClientToken(contexts=OVERFLOW)
         parts = self._contexts.ranges() if slot is None else [self._contexts.range_at(slot, 0, SLOT_COUNT)]
         return ClientToken(contexts=tuple([part for part in parts if part.context.bounds]))

@@ -11,6 +11,7 @@ A token also records gaps: `0-41-44-50` means the dots 1 to 41 and 45 to 50. The
 their writer's disk. A token that demanded them could never be satisfied, not even by the replica that issued it.
 
 Many ranges are written as `17~k3.p9~_` followed by compressed columns of the same numbers (see `_pack_ranges`).
+The replica IDs are then compressed too. If the text is still too long, `OVERFLOW` takes its place.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotCont
 from quorate.objects.protocol.slots import SLOT_COUNT
 
 MAX_CONTEXTS_CHARS: Final = 12_000
-"""The longest eventual part that a node accepts. It must fit in a request's head."""
+"""The longest eventual part that a node issues or accepts. It must fit in a request's head."""
+OVERFLOW: Final = (SlotContext(0, SLOT_COUNT, CausalContext({"overflow": (0, 1)})),)
+"""Replaces contexts that do not fit in a header. No replica has this dot, so no request can satisfy it."""
 MAX_PLAIN_RANGES: Final = 16
 """A token with more ranges of slots is compressed."""
 MAX_PACKED_RANGES: Final = 2_048
@@ -40,6 +43,7 @@ MAX_INTERVALS: Final = 16
 """The number of intervals per replica ID that a response adds to a token."""
 
 _SEALED_TEXT: Final = f"-{SEALED}"
+_GENERATED_NAME: Final = re.compile(r"n(0|[1-9][0-9]{0,17})r([1-9a-f][0-9a-f]{0,15})")
 _NAMES: Final = re.compile(r"[0-9A-Za-z]{1,64}(?:\.[0-9A-Za-z]{1,64})*")
 _CONTEXTS: Final = re.compile(
     r"[0-9A-Za-z]{1,64}(?:\.[0-9A-Za-z]{1,64})*(?:~[0-9]{1,5}-[0-9]{1,5}(?:\.[0-9]{1,5}(?:-(?:r|[0-9]{1,19}))+)+)+"
@@ -86,11 +90,21 @@ def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
     """Return the text that follows the `SessionToken`, given the result of `merge_contexts`."""
     if not contexts:
         return ""
+    text = _format_unlimited(contexts)
+    return text if len(text) <= len("~") + MAX_CONTEXTS_CHARS else _format_unlimited(OVERFLOW)
+
+
+def has_overflowed(text: str) -> bool:
+    """Return whether the text of a token has `OVERFLOW` in place of its contexts."""
+    return text.endswith(format_contexts(OVERFLOW))
+
+
+def _format_unlimited(contexts: tuple[SlotContext, ...]) -> str:
     replicas = sorted({replica for part in contexts for replica in part.context.bounds})
     positions = {replica: position for position, replica in enumerate(replicas)}
     pieces = ["~", ".".join(replicas)]
     if MAX_PLAIN_RANGES < len(contexts) <= MAX_PACKED_RANGES and (packed := _pack_ranges(contexts, replicas)):
-        return "".join([*pieces, "~_", packed])
+        return f"~{_pack_names(replicas)}~_{packed}"
     for part in contexts:
         pieces.append(f"~{part.start}-{part.end}")
         for replica, bounds in sorted(part.context.bounds.items()):
@@ -111,7 +125,7 @@ def parse_client_token(text: str) -> ClientToken:
     if not separator:
         return ClientToken(parse_token(strong))
     names, _, packed = rest.partition("~_")
-    if packed and _NAMES.fullmatch(names) and (contexts := _unpack_ranges(packed, names.split("."))):
+    if packed and (contexts := _unpack_ranges(packed, _unpack_names(names))):
         return ClientToken(parse_token(strong), contexts)
     contexts = _parse_contexts(rest)
     if not contexts or format_contexts(contexts) != separator + rest:
@@ -140,6 +154,24 @@ def _parse_contexts(text: str) -> tuple[SlotContext, ...]:
             return ()
         parts.append(SlotContext(start, end, context))
     return tuple(parts[1:])
+
+
+def _pack_names(names: list[str]) -> str:
+    """Return replica IDs such as `n7r5f3a` as `_` and two compressed columns, if that is possible and shorter."""
+    plain, matches = ".".join(names), [match for name in names if (match := _GENERATED_NAME.fullmatch(name))]
+    if len(matches) < len(names):
+        return plain
+    nodes, suffixes = [int(match[1]) for match in matches], [int(match[2], 16) for match in matches]
+    return min(plain, f"_{pack_numbers(nodes)}.{pack_numbers(suffixes)}", key=len)
+
+
+def _unpack_names(text: str) -> list[str]:
+    """Reverse `_pack_names`. For malformed text, return no names or raise `ValueError`."""
+    if not text.startswith("_"):
+        return text.split(".") if _NAMES.fullmatch(text) else []
+    # A random suffix takes eight characters, so a token that a node has issued cannot have more names.
+    nodes, suffixes = [unpack_numbers(column, MAX_CONTEXTS_CHARS // 8) for column in text[1:].split(".", 1)]
+    return [f"n{node}r{suffix:x}" for node, suffix in zip(nodes, suffixes, strict=True)]
 
 
 def _pack_ranges(contexts: tuple[SlotContext, ...], names: list[str]) -> str:

@@ -45,6 +45,8 @@ UNKNOWN_TARGET: Final = "Unknown"
 """The `Problem.name` for a class, method or transaction that does not exist."""
 NO_DEDUPLICATION: Final = "NoDeduplication"
 """The `Problem.name` for a write to an eventually consistent object that may be a retry, and is therefore rejected."""
+SESSION_TOO_LARGE: Final = "SessionTooLarge"
+"""The `Problem.name` for a request whose session has seen more eventually consistent data than a token can record."""
 REQUEST_REUSED: Final = "RequestReused"
 """The `Problem.name` for a request whose id belongs to another request or caller."""
 

@@ -28,8 +28,15 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from quorate.net.http1.messages import DeferredResponse, Response
-from quorate.objects.protocol.causal_token import ClientToken, contexts_of_slot, merge_contexts
-from quorate.objects.protocol.messages import NO_DEDUPLICATION, Call, ObjectName, Problem
+from quorate.objects.protocol.causal_token import (
+    OVERFLOW,
+    ClientToken,
+    contexts_of_slot,
+    has_overflowed,
+    merge_contexts,
+)
+from quorate.objects.protocol.messages import NO_DEDUPLICATION, SESSION_TOO_LARGE, Call, ObjectName, Problem
+from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
 from quorate.services.objects.execution.result import await_result
@@ -47,6 +54,11 @@ from quorate.services.objects.routing.locator import ShardLocator
 
 REPLICAS_BY_LEVEL: Final[Mapping[str, Replicas]] = MappingProxyType(
     {"one": Replicas.ONE, "session": Replicas.ONE, "quorum": Replicas.QUORUM, "all": Replicas.ALL}
+)
+SESSION_TOO_LARGE_MESSAGE: Final = (
+    "not executed: this session covers too many replicas of eventually consistent objects for one token; its earlier "
+    "writes are unaffected; start a new session, keep one token per object, and list without a session, at the "
+    "consistency level `one`, `quorum` or `all`"
 )
 
 
@@ -100,14 +112,16 @@ class EventualRoutes:
         return pending
 
     def list(self, query: ListQuery, options: CallOptions) -> Awaitable[Response]:
-        return self._list(query, _parse_level(query.type_name, options), options)
+        level = _parse_level(query.type_name, options)
+        guarantees = EventualOptions(REPLICAS_BY_LEVEL[level], _enforced_contexts(level, options.token))
+        return self._list(query, level, guarantees, options)
 
     def _prepare(
         self, target: ObjectName, options: CallOptions
     ) -> tuple[DeferredResponse, EventualOptions, Callable[[EventualResult], None]]:
         """Return a pending response, the guarantees to request, and the callback that completes the response."""
         level = _parse_level(target.type_name, options)
-        required = () if level == "one" else contexts_of_slot(options.token.contexts, key_slot(target.key))
+        required = contexts_of_slot(_enforced_contexts(level, options.token), key_slot(target.key))
         pending = DeferredResponse()
         on_result = partial(self._complete_response, pending, target.key, level, options.token)
         return pending, EventualOptions(REPLICAS_BY_LEVEL[level], required, options.timeout_s), on_result
@@ -143,15 +157,18 @@ class EventualRoutes:
             headers += (("etag", f'"{result.revision}"'),)
         return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
 
-    async def _list(self, query: ListQuery, level: str, options: CallOptions) -> Response:
+    async def _list(self, query: ListQuery, level: str, guarantees: EventualOptions, options: CallOptions) -> Response:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
-        guarantees = EventualOptions(REPLICAS_BY_LEVEL[level], () if level == "one" else options.token.contexts)
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[level]:
                 result = await self._build_page(query, guarantees, deadline_s)
         except TimeoutError:
             result = EventualResult(problem=Problem("unavailable", "Unavailable", "not executed: the list timed out"))
-        return self._to_response(result, level, options.token)
+        response = self._to_response(result, level, options.token)
+        if level == "session" and has_overflowed(dict(response.headers).get("quorate-token", "")):
+            # A list has no effect, so it can be refused, which keeps the session usable for single objects.
+            return problem_response(Problem("invalid", SESSION_TOO_LARGE, SESSION_TOO_LARGE_MESSAGE), options.token)
+        return response
 
     async def _build_page(self, query: ListQuery, guarantees: EventualOptions, deadline_s: float) -> EventualResult:
         executor = self._host.eventual
@@ -203,6 +220,15 @@ def _parse_level(type_name: str, options: CallOptions) -> str:
     )
 
 
+def _enforced_contexts(level: str, token: ClientToken) -> tuple[SlotContext, ...]:
+    """Return the dots that a request must see. Raises `RequestError` if the token could not record them."""
+    if level == "one":
+        return ()
+    if token.contexts == OVERFLOW:
+        raise RequestError("invalid", SESSION_TOO_LARGE_MESSAGE, SESSION_TOO_LARGE)
+    return token.contexts
+
+
 def _no_deduplication(type_name: str) -> RequestError:
     return RequestError(
         "invalid",
@@ -213,4 +239,6 @@ def _no_deduplication(type_name: str) -> RequestError:
 
 
 def _extend_token(token: ClientToken, result: EventualResult) -> ClientToken:
+    if token.contexts == OVERFLOW:
+        return token
     return ClientToken(token.strong, merge_contexts([*token.contexts, *result.observed]))

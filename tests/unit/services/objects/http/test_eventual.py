@@ -13,11 +13,14 @@ import pytest
 
 import quorate
 from quorate import crdt
+from quorate.client.objects.errors import parse_problem
+from quorate.crdt.context import CausalContext
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, parse_client_token
 from quorate.objects.protocol.messages import Catalogue
+from quorate.objects.protocol.slot_contexts import SEALED, SlotContext
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.eventual.requests import EventualResult, outcome_unknown
@@ -324,6 +327,52 @@ def test_client_reports_a_lost_session_once(healthy: Site) -> None:
     assert healthy.run(client.call(Cart.view, "again")) == 1
     assert healthy.run(client.get(Cart, "again", consistency="quorum")).views.value == 1
     assert "~" in healthy.requests[-1][1].headers["quorate-token"]
+
+
+@pytest.fixture
+def aged() -> Site:
+    """A cluster in which the former replicas of cart `a` or of cart `b` fit in a token, but not those of both."""
+    site = Site(node_count=1)
+    for key in "ab":
+        context = CausalContext({f"{key}{number:060}": (0, SEALED) for number in range(100)})
+        site.cluster.frontend(0).eventual.table.contexts.add(SlotContext(key_slot(key), key_slot(key) + 1, context))
+    return site
+
+
+def test_write_that_overflows_the_token_succeeds_and_ends_the_session(aged: Site) -> None:
+    token = "0"
+    for line, level in ("POST /cart/a/view", "session"), ("POST /cart/b/view", "session"), ("GET /cart/a", "one"):
+        response = aged.send(0, line, token=token, consistency=level)
+        token = response.headers["quorate-token"]
+        assert response.status == 200 and len(token) < MAX_CONTEXTS_CHARS
+    token = aged.send(0, "GET /cell", token=token, consistency="session").headers["quorate-token"]
+    for line, level in ("POST /cart/b/view", "session"), ("DELETE /cart/b", "quorum"), ("GET /cart", "all"):
+        response = aged.send(0, line, token=token, consistency=level)
+        assert (response.status, parse_problem(response).error) == (400, "SessionTooLarge")
+    assert body_of(aged.send(0, "POST /cart/b/view", token=token.partition("~")[0])) == 2
+
+
+def test_client_keeps_its_session_for_single_objects_after_an_overflow(aged: Site) -> None:
+    client = quorate.AsyncObjects(aged.urls[0], eventual_consistency="session")
+
+    async def scenario() -> None:
+        for key in "abc":  # At first the response's token is too large, and in the end that of the request.
+            assert await client.call(Cart.view, key) == 1
+            with pytest.raises(quorate.InvalidCommand, match="list without a session"):
+                await anext(client.list(Cart))
+        assert len([cart async for cart in client.list(Cart, consistency="one")]) == 3
+        with pytest.raises(quorate.InvalidCommand, match="not executed"):
+            await client.call(Cart.view, "a")
+        assert await client.call(Cart.view, "a") == 2
+
+    aged.run(scenario())
+    assert aged.cluster.frontend(0).eventual.table.replica_id in aged.requests[-1][1].headers["quorate-token"]
+
+
+@pytest.mark.parametrize(("status", "body"), [(431, b""), (400, b"<center>Request Header Or Cookie Too Large")])
+def test_header_limit_of_a_proxy_is_not_an_outage(status: int, body: bytes) -> None:
+    problem = parse_problem(Mock(status=status, body=body))
+    assert problem.code == "invalid" and "raise the proxy's limit" in problem.detail
 
 
 @pytest.mark.integration
