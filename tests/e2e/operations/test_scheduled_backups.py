@@ -139,6 +139,7 @@ def read_tree(cluster: Cluster) -> dict[str, object]:
     return {name: client.get(f"/data/{name}") for name in client.get_children("/data")}
 
 
+@pytest.mark.timeout(600)
 def test_backup_in_s3_is_restored_and_outlives_an_outage(make_cluster: MakeCluster, seaweed: Seaweed) -> None:
     section = {"destination": "s3://backups/a", "s3_endpoint": seaweed.endpoint, "interval_s": 3, "keep": 2}
     settings, endpoint = {"backup": section | {"timeout_s": 20}}, ("--s3-endpoint", seaweed.endpoint)
