@@ -301,20 +301,23 @@ class WriteAheadLog:
             if file is not None:
                 file.close()  # the blank file may stay, because the next attempt can reuse it
             if isinstance(error, DiskFullError):
-                if self._is_allocated(sequence):
+                if self._was_attempted_inline(sequence):
                     return
                 if file is not None:
                     self._disk.remove(path)
             self._on_allocation_error(error)
             return
-        if self._is_allocated(sequence):
+        if self._was_attempted_inline(sequence):
             file.close()
         else:
             self._spare = _Segment(sequence, file, max(self.segment_bytes, file.size()))
 
-    def _is_allocated(self, sequence: int) -> bool:
-        """Return whether the segment is already allocated, as happens when a write cannot wait for `allocate_async`."""
-        return self._spare is not None or self._active.sequence >= sequence
+    def _was_attempted_inline(self, sequence: int) -> bool:
+        """Return whether a write that could not wait for `allocate_async` has tried to allocate the segment itself.
+
+        If it found no space, it has deleted the file that `allocate_async` holds open.
+        """
+        return not self.needs_spare() or self._active.sequence >= sequence
 
     def _on_allocation_error(self, error: OSError) -> None:
         """Mark the WAL as full if it ran out of space or file descriptors. Raise `WalSyncError` for any other error."""

@@ -71,6 +71,31 @@ def test_segment_allocation_on_slow_disk_does_not_block_event_loop() -> None:
     assert simulation.run(machine, scenario()) < 0.1
 
 
+@pytest.mark.parametrize("is_space_freed", [False, True])
+def test_async_allocation_gives_up_the_file_that_a_failed_inline_one_deleted(
+    is_space_freed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SimulatedDisk(capacity_bytes=2 * SEGMENT_BYTES)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
+    for index in (1, 2):
+        log.append(0, [entry(index, bytes(SEGMENT_BYTES // 2))])
+        log.write()
+
+    async def allocate_late(file: SimulatedFile, size: int) -> None:
+        log.append(0, [entry(3, bytes(SEGMENT_BYTES // 2))])
+        with pytest.raises(DiskFullError):
+            log.write()
+        if is_space_freed:
+            disk.capacity_bytes = None
+        file.allocate(size)
+
+    monkeypatch.setattr(SimulatedFile, "allocate_async", allocate_late)
+    asyncio.run(log.allocate_async())
+    disk.capacity_bytes = None
+    log.commit()
+    assert len(read_wal_contents(after_kill(disk), "log").groups[0].entries) == 3
+
+
 def test_write_allocates_segment_inline_if_async_allocation_is_pending() -> None:
     async def scenario() -> None:
         disk = SimulatedDisk()
