@@ -247,10 +247,9 @@ class Snapshotter:
             with suppress(OSError):  # The next check tries again.
                 self._check_space()
                 self._request_from_leaders(now_ms)
-        is_stuck = self._has_run_out_of_space and self._wal.is_full
-        if is_stuck:
+        if self._has_run_out_of_space and self._wal.is_full:
             self._retry_at_ms = min(self._retry_at_ms, self._early_retry_at_ms)
-        if now_ms < self._retry_at_ms or (is_stuck and self._start_in_turn()) or self._start_requested():
+        if now_ms < self._retry_at_ms or self._start_in_turn(now_ms) or self._start_requested():
             return
         groups = self._groups
         for group_id in self._corrupt_indexes:
@@ -260,9 +259,6 @@ class Snapshotter:
             if self._is_log_long(group) and self.start(group):
                 return
         self._release_wal()
-        if self._wal.is_full and self._wal.pinning_group() is None:
-            with suppress(OSError):
-                self._shrink_snapshots(now_ms)
 
     def _is_log_long(self, group: ReplicatedGroup) -> bool:
         """Return whether the log has grown by `threshold_bytes` or by the size of the last snapshot, whichever is more.
@@ -300,22 +296,22 @@ class Snapshotter:
         if not self.start(group) and not group.is_installing():
             wal.rewrite_entries(group_id)
 
-    def _shrink_snapshots(self, now_ms: int) -> None:
-        """Replace a snapshot whose space the full WAL needs, because clients may have deleted its data since."""
-        segment_bytes = self._wal.segment_bytes
-        min_bytes = max(segment_bytes // 16, segment_bytes - self._snapshots.available_bytes())
-        for group_id, group in self._groups.items():
-            may_shrink = group.bytes_since_snapshot and group.snapshot_bytes >= min_bytes
-            if may_shrink and now_ms >= self._refresh_at_ms.get(group_id, 0) and self.start(group):
-                return
+    def _start_in_turn(self, now_ms: int) -> bool:
+        """Replace each large snapshot in turn if the WAL is full, and truncating it has failed or would free nothing.
 
-    def _start_in_turn(self) -> bool:
-        """On a full disk, try to replace each large snapshot in turn. Return False when it is a due snapshot's turn.
-
-        The snapshot that is due may never fit, while clients have deleted the data of another group.
+        Clients may have deleted the data of any group, while the snapshot of another may never fit. Return False if no
+        snapshot was started, which includes one turn in each round for a snapshot that is due.
         """
-        min_bytes = self._wal.segment_bytes // 4
-        large = [group for group in self._groups.values() if group.snapshot_bytes >= min_bytes]
+        wal = self._wal
+        if not (wal.is_full and (self._has_run_out_of_space or wal.pinning_group() is None)):
+            return False
+        large = [
+            group
+            for group_id, group in self._groups.items()
+            if group.snapshot_bytes * group.shard_count >= wal.segment_bytes // 16
+            and group.bytes_since_snapshot
+            and now_ms >= self._refresh_at_ms.get(group_id, 0)
+        ]
         self._full_disk_turn = turn = (self._full_disk_turn + 1) % (len(large) + 1)
         return turn < len(large) and self.start(large[turn])
 
