@@ -49,6 +49,7 @@ async def deposit(t: quorate.Transaction, key: str, is_slow: bool = False) -> in
 
 @pytest.fixture
 def server() -> Iterator[quorate.Server]:
+    RELEASED.clear()
     with quorate.Server(objects=[Account, Vault, deposit]) as server:
         yield server
 
@@ -122,6 +123,27 @@ def test_slow_and_cancelled_requests_do_not_hold_up_their_batch(server: quorate.
         RELEASED.set()
         assert await asyncio.gather(*tasks) == [1, 1, 1] and network.batch_count == 1
         assert (await bank.get(Account, "cancelled")).balance == 0
+
+    run(server, scenario)
+
+
+@pytest.mark.parametrize("cancelled_count", [1, 2])
+def test_late_response_to_a_cancelled_request_reaches_no_other_caller(
+    server: quorate.Server, network: Network, cancelled_count: int
+) -> None:
+    """redis/redis-py#2624: after a sent request was cancelled, each caller got the previous caller's response."""
+
+    async def scenario(bank: quorate.AsyncObjects) -> None:
+        for number in range(4):
+            await bank.call(Account.add, str(number), 10 * number)
+        tasks = [asyncio.create_task(bank.run(deposit, str(number), number in (1, 2))) for number in range(4)]
+        assert [await tasks[0], await tasks[3], network.batch_count] == [1, 31, 1]
+        assert all(task.cancel() for task in tasks[1 : 1 + cancelled_count])
+        await asyncio.wait([tasks[1]])
+        RELEASED.set()
+        assert cancelled_count == 2 or await tasks[2] == 21
+        amounts = [*range(100, 108)]
+        assert await asyncio.gather(*[bank.call(Account.add, str(amount), amount) for amount in amounts]) == amounts
 
     run(server, scenario)
 

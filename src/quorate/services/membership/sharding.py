@@ -246,14 +246,17 @@ class ShardingCommands:
         if not command.is_draining:
             self._update(draining=_without(state.draining, node))
             return
-        remaining = [voter for voter in cluster.shard_voters if voter != node and voter not in state.draining]
-        sizes = [len(replica_set.nodes) for replica_set in replica_sets(cluster).values() if node in replica_set.nodes]
+        # A node without replicas may be the only place left for those of another node that is being drained.
+        draining = {node, *state.draining}
+        sizes = [len(each.nodes) for each in replica_sets(cluster).values() if draining.intersection(each.nodes)]
         needed = min(state.replica_count, max(sizes, default=0))
-        if len(remaining) < needed:
+        # The submitter has checked the hosts too, but could not see a concurrent request.
+        hosts = {state.labels.get(voter, NodeLabels()).host or voter for voter in {*cluster.shard_voters} - draining}
+        if len(hosts) < needed:
             raise InvalidChangeError(
                 f"too few nodes would remain without node {node}: each shard has {needed} replicas, but only "
-                f"{len(remaining)} other voters can hold one. Add a node first, use `quorate member replace`, or "
-                "lower the number with `quorate shard reshard --replicas N`"
+                f"{len(hosts)} other voters on different hosts can hold one. Add a node first, use "
+                "`quorate member replace`, or lower the number with `quorate shard reshard --replicas N`"
             )
         self._update(draining=_with(state.draining, node), balanced=_without(state.balanced, node))
 
