@@ -48,7 +48,6 @@ from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.membership.directory import replica_identity
-from quorate.storage.wal.log import WriteAheadLog
 
 
 class ReceivingNode(Protocol):
@@ -74,7 +73,6 @@ class MessageDispatcher:
         groups: dict[int, ReplicatedGroup],
         routers: dict[int, HostedRouter],
         driver: Driver,
-        wal: WriteAheadLog,
         disk_tracker: DiskFullTracker,
         quiescence: Quiescence,
         admission: PeerAdmission,
@@ -86,7 +84,6 @@ class MessageDispatcher:
         self._groups = groups
         self._routers = routers
         self._driver = driver
-        self._wal = wal
         self._disk_tracker = disk_tracker
         self._quiescence = quiescence
         self._admission = admission
@@ -111,7 +108,7 @@ class MessageDispatcher:
             self.dispatch_node_message(peer, incarnation, group, message)
         elif group is None:
             return  # Nodes create and drop a group at different times, and the protocols retry.
-        elif self._wal.is_full and not self._disk_tracker.has_space_for(message.payload_bytes()):
+        elif not self._disk_tracker.admit(group, message.payload_bytes()):
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
             group.on_disk_full()

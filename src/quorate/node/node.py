@@ -382,7 +382,6 @@ class Node:
             self._groups,
             self._group_manager.routers,
             self._driver,
-            self._wal,
             self._disk_tracker,
             self._quiescence,
             self._admission,

@@ -15,12 +15,12 @@ from tests.support.simulation.fault_cluster import FaultHarness
 PATHS = [f"/{number}" for number in range(300)]
 
 
-def change_data(harness: FaultHarness, *, delete: bool) -> None:
+def change_data(harness: FaultHarness, *, delete: bool, paths: list[str] = PATHS) -> None:
     async def change() -> None:
         address = harness.cluster.client_addresses()[leader]
         client = ZooKeeperClient([address], Random(0), 8000)
         await client.start()
-        for path in PATHS:
+        for path in paths:
             await (client.delete(path) if delete else client.create(path, bytes(1_000)))
         await client.close()
 
@@ -49,6 +49,31 @@ def test_follower_catches_up_after_deletions(protocol: str, was_down: bool) -> N
     harness.wait_for(lambda: not cluster.nodes[follower].status().disk_full)
     harness.world.crash(follower, power_loss=True)()
     harness.wait_for(lambda: cluster.applied_index(follower) == cluster.applied_index(leader))
+    assert not harness.violations
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_backlog_larger_than_the_free_space_does_not_block_the_wal(
+    protocol: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The follower is not yet full when the backlog arrives, because it has a spare segment."""
+    caplog.set_level("INFO")
+    harness = FaultHarness(protocol=protocol)
+    cluster, follower = harness.cluster, harness.follower()
+    harness.advance(1)
+    harness.inject("full-disk", str(follower), 12_000)
+    restart = harness.world.crash(follower)
+    change_data(harness, delete=False, paths=PATHS[:35])
+    restart()
+    harness.wait_for(lambda: cluster.is_serving(follower) and cluster.nodes[follower].status().disk_full)
+    harness.advance(5)
+    assert "nothing can be persisted" not in caplog.text
+    assert "free space again" not in caplog.text
+
+    change_data(harness, delete=True, paths=PATHS[:35])
+    leader = harness.wait_for_leader()
+    harness.wait_for(lambda: cluster.applied_index(follower) == cluster.applied_index(leader))
+    harness.wait_for(lambda: not cluster.nodes[follower].status().disk_full)
     assert not harness.violations
 
 

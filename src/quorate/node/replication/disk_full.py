@@ -23,6 +23,8 @@ from quorate.storage.wal.log import WriteAheadLog
 
 _log = logging.getLogger(__name__)
 
+RECORD_BYTES_FACTOR = 2
+"""This multiple of a payload's size is an upper bound on the size of its records."""
 ALLOCATE_INTERVAL_MS = 1000
 TRANSFER_INTERVAL_MS = 1000
 """The delay before each attempt to transfer leadership. Equal disks fill together, and peers need time to report it."""
@@ -46,6 +48,8 @@ class DiskFullTracker:
         self._schedule = schedule
         self._reported_full = False
         self._full_peers: set[NodeId] = set()
+        self._refused_at: dict[int, tuple[int, int]] = {}
+        """Each group's term and last index when `admit` last refused its entries."""
         self._next_allocate_ms = 0
         self._next_transfer_ms = 0
 
@@ -89,12 +93,22 @@ class DiskFullTracker:
         return min(peers, key=lambda peer: (peer < group.node_id, peer), default=None)
 
     def has_space_for(self, payload_bytes: int) -> bool:
-        """Return whether the WAL, even if it is full, can still persist entries of this size.
+        """Return whether the WAL, even if it is full, can still persist entries of this size."""
+        return not self._wal.is_full or RECORD_BYTES_FACTOR * payload_bytes <= max(0, self._wal.available_bytes())
 
-        Twice the payload size is an upper bound on the size of the records. Most entries that the leader sent before it
-        learned of the full disk are therefore still accepted.
-        """
-        return not self._wal.is_full or 2 * payload_bytes <= max(0, self._wal.available_bytes())
+    def admit(self, group: ReplicatedGroup, payload_bytes: int) -> bool:
+        """Return whether the WAL can persist the entries of a peer's message, together with those admitted before."""
+        if not payload_bytes or self._wal.admit(group.group_id, RECORD_BYTES_FACTOR * payload_bytes):
+            return True
+        self._refused_at[group.group_id] = _position(group)
+        return False
+
+    def _forget_outdated_refusals(self) -> None:
+        """Forget the refused entries of groups that have since moved on, for example by installing a snapshot."""
+        for group_id, position in [*self._refused_at.items()]:
+            if (group := self._groups.get(group_id)) is None or _position(group) != position:
+                del self._refused_at[group_id]
+                self._wal.forget_oversized(group_id)
 
     def tick(self, now_ms: int) -> bool:
         """Retry allocation while the disk is full, and notify the peers.
@@ -103,6 +117,7 @@ class DiskFullTracker:
         """
         if self._wal.is_full and now_ms >= self._next_allocate_ms:
             self._next_allocate_ms = now_ms + ALLOCATE_INTERVAL_MS
+            self._forget_outdated_refusals()
             self._wal.try_allocate()
             # Repeat the status, because a peer discards it whenever a connection closes.
             self._broadcast_status()
@@ -149,6 +164,10 @@ class DiskFullTracker:
         for link in self._links.links.values():
             link.enqueue((CLUSTER_GROUP, DiskStatus(self._wal.is_full)))
         self._schedule()
+
+
+def _position(group: ReplicatedGroup) -> tuple[int, int]:
+    return group.leadership.term, group.replica.status().last_index
 
 
 def _can_elect(group: ReplicatedGroup, peers: set[NodeId]) -> bool:

@@ -340,7 +340,7 @@ class Snapshotter:
 
     def _request_from_leaders(self, now_ms: int) -> None:
         """Ask for the snapshots that would free space, or replace one that did not fit. Raises `OSError`."""
-        rejected = self._snapshots.groups_without_space()
+        rejected = self._snapshots.groups_without_space() | self._wal.groups_without_space()
         if now_ms < self._next_request_ms or not (rejected or self._wal.is_full):
             return
         self._next_request_ms = now_ms + REQUEST_INTERVAL_MS

@@ -56,6 +56,11 @@ data on disk in doubt.
 """
 
 
+def _entry_limit(segment_bytes: int) -> int:
+    """Return the offset from which a segment is reserved for small records if no other segment can follow it."""
+    return segment_bytes - segment_bytes // 8
+
+
 class _Segment:
     """An open WAL segment file, with the offsets up to which it has been written, synced and zeroed."""
 
@@ -106,6 +111,10 @@ class WriteAheadLog:
         """The error from the last attempt to allocate the spare, if it failed."""
         self._growth_error: DiskFullError | None = None
         """The error from the last attempt to enlarge the spare for an oversized block, if it failed."""
+        self._admitted_bytes = 0
+        """The size of the entries that `admit` has accepted for the next block."""
+        self._oversized: dict[int, int] = {}
+        """The size of each group's next entries, if they need a larger spare than the disk can hold."""
         self._failure: OSError | None = None
 
     @classmethod
@@ -198,7 +207,7 @@ class WriteAheadLog:
                     self._retention.pop(group, None)
                 else:
                     self._retention_for(group).observe(record, active.sequence)
-        self._buffered = []
+        self._buffered, self._admitted_bytes = [], 0
 
     def sync(self) -> None:
         """Block until everything written is durable.
@@ -246,12 +255,51 @@ class WriteAheadLog:
 
         `try_allocate` retries the allocation, and `write` retries the enlargement.
         """
-        return self._allocation_error is not None or self._growth_error is not None
+        return self._allocation_error is not None or self._growth_error is not None or bool(self._oversized)
 
     @property
     def allocation_error(self) -> OSError | None:
         """The error that prevented allocating the spare (no disk space or no file descriptor), or `None`."""
+        if self._oversized:
+            return DiskFullError(f"the leader's next entries need {max(self._oversized.values())} bytes")
         return self._allocation_error or self._growth_error
+
+    def admit(self, group: int, size_bytes: int) -> bool:
+        """Return whether the next block can take more entries from a leader, and count them if so.
+
+        A backlog can exceed the spare before `is_full` is true. Its block would stay buffered, and hold up the records
+        that free space. If these entries do not even fit alone, the WAL is full until the disk has space for them, or
+        until `forget_oversized`.
+        """
+        block_bytes = size_bytes + (self._admitted_bytes if self._buffered else 0)
+        if not self._can_hold(block_bytes):
+            if self._spare is not None and not self._can_hold(size_bytes):
+                self._oversized[group] = size_bytes
+            return False
+        if self.is_full and size_bytes > self.available_bytes():
+            return False
+        self._admitted_bytes = block_bytes
+        return True
+
+    def forget_oversized(self, group: int) -> None:
+        """Stop waiting for space for the group's entries that `admit` refused, because it no longer needs them."""
+        self._oversized.pop(group, None)
+
+    def groups_without_space(self) -> set[int]:
+        """Return the groups whose next entries do not fit although there is a spare. Only a snapshot can help them."""
+        return set(self._oversized)
+
+    def _can_hold(self, block_bytes: int) -> bool:
+        """Return whether a block fits, and leaves an eighth of its segment or a new spare for small records."""
+        if block_bytes <= _entry_limit(self._active.size_bytes) - self._active.end:
+            return True
+        needed_bytes = self.segment_bytes if self._spare is None else 0
+        if block_bytes > _entry_limit(self.segment_bytes):
+            needed_bytes += max(block_bytes, self.segment_bytes)
+        try:
+            return not needed_bytes or needed_bytes <= self._disk.free_bytes()
+        except OSError:
+            return True  # The write reports a failed disk.
 
     def available_bytes(self) -> int:
         """Return how many bytes entries may still use while the WAL is full.
@@ -262,7 +310,7 @@ class WriteAheadLog:
         builder = BlockBuilder()
         for group, records in self._buffered:
             builder.add(group, records)
-        return active.size_bytes - active.size_bytes // 8 - active.end - builder.size_bytes()
+        return _entry_limit(active.size_bytes) - active.end - builder.size_bytes()
 
     def try_allocate(self) -> bool:
         """Allocate the spare segment if there is none. Call this periodically while `is_full` is true.
@@ -282,6 +330,7 @@ class WriteAheadLog:
                 self._on_allocation_error(error)
                 return False
         self._allocation_error = None
+        self._oversized = {group: size for group, size in self._oversized.items() if not self._can_hold(size)}
         return True
 
     async def allocate_async(self) -> None:

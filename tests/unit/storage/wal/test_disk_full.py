@@ -41,6 +41,33 @@ def test_close_on_full_disk_writes_closing_block_for_earlier_records() -> None:
     assert closing[:6] == b"QBLK" + CLOSING_BLOCK.to_bytes(2, "little")
 
 
+@pytest.mark.parametrize("entries_per_block", [1, 3, 100])
+def test_admitted_backlog_leaves_space_for_a_vote(entries_per_block: int) -> None:
+    """No allocation is attempted meanwhile, so the WAL does not know yet that the disk is full."""
+    log, _ = WriteAheadLog.open(SimulatedDisk(capacity_bytes=2 * SEGMENT_BYTES), segment_bytes=SEGMENT_BYTES)
+    index = 0
+    for _ in range(30):
+        for _ in range(entries_per_block):
+            if log.admit(0, 200):
+                log.append(0, [entry(index := index + 1, bytes(100))])
+        log.write()
+    assert index > 5
+    log.append(0, [SaveState(b"vote")])
+    log.commit()
+    assert log.is_full
+
+
+def test_oversized_entries_are_admitted_once_the_disk_has_grown() -> None:
+    disk = SimulatedDisk(capacity_bytes=3 * SEGMENT_BYTES)
+    log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
+    assert not log.admit(7, 2 * SEGMENT_BYTES)
+    log.try_allocate()
+    assert log.is_full and log.groups_without_space() == {7}
+    disk.capacity_bytes = 4 * SEGMENT_BYTES
+    log.try_allocate()
+    assert log.admit(7, 2 * SEGMENT_BYTES) and log.allocation_error is None
+
+
 def test_segment_allocation_on_slow_disk_does_not_block_event_loop() -> None:
     simulation, disk = Simulation(), SimulatedDisk()
     machine = simulation.boot("10.0.0.1")
