@@ -108,7 +108,7 @@ class MessageDispatcher:
             self.dispatch_node_message(peer, incarnation, group, message)
         elif group is None:
             return  # Nodes create and drop a group at different times, and the protocols retry.
-        elif not self._disk_tracker.admit(group, message.payload_bytes()):
+        elif not self._disk_tracker.admit(group, message):
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
             group.on_disk_full()

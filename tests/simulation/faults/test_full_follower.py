@@ -15,13 +15,13 @@ from tests.support.simulation.fault_cluster import FaultHarness
 PATHS = [f"/{number}" for number in range(300)]
 
 
-def change_data(harness: FaultHarness, *, delete: bool, paths: list[str] = PATHS) -> None:
+def change_data(harness: FaultHarness, *, delete: bool, paths: list[str] = PATHS, size_bytes: int = 1_000) -> None:
     async def change() -> None:
         address = harness.cluster.client_addresses()[leader]
         client = ZooKeeperClient([address], Random(0), 8000)
         await client.start()
         for path in paths:
-            await (client.delete(path) if delete else client.create(path, bytes(1_000)))
+            await (client.delete(path) if delete else client.create(path, bytes(size_bytes)))
         await client.close()
 
     leader = harness.wait_for_leader()
@@ -74,6 +74,18 @@ def test_backlog_larger_than_the_free_space_does_not_block_the_wal(
     leader = harness.wait_for_leader()
     harness.wait_for(lambda: cluster.applied_index(follower) == cluster.applied_index(leader))
     harness.wait_for(lambda: not cluster.nodes[follower].status().disk_full)
+    assert not harness.violations
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_nearly_full_followers_accept_a_large_entry_that_fits_their_spare(protocol: str) -> None:
+    harness = FaultHarness(protocol=protocol)
+    harness.wait_for_leader()
+    harness.advance(1)
+    for node in harness.cluster.initial_members:
+        harness.inject("full-disk", str(node), 12_000)
+    change_data(harness, delete=False, paths=PATHS[:1], size_bytes=10_000)
+    change_data(harness, delete=True, paths=PATHS[:1])
     assert not harness.violations
 
 

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 
 from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
-from quorate.consensus.api.replica import NodeId
+from quorate.consensus.api.replica import Message, NodeId
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 from quorate.node.replication.group import ReplicatedGroup
@@ -25,6 +25,8 @@ _log = logging.getLogger(__name__)
 
 RECORD_BYTES_FACTOR = 2
 """This multiple of a payload's size is an upper bound on the size of its records."""
+MAX_RECORD_OVERHEAD_BYTES = 128
+"""An upper bound on the headers of an entry's record and block."""
 ALLOCATE_INTERVAL_MS = 1000
 TRANSFER_INTERVAL_MS = 1000
 """The delay before each attempt to transfer leadership. Equal disks fill together, and peers need time to report it."""
@@ -96,9 +98,13 @@ class DiskFullTracker:
         """Return whether the WAL, even if it is full, can still persist entries of this size."""
         return not self._wal.is_full or RECORD_BYTES_FACTOR * payload_bytes <= max(0, self._wal.available_bytes())
 
-    def admit(self, group: ReplicatedGroup, payload_bytes: int) -> bool:
+    def admit(self, group: ReplicatedGroup, message: Message) -> bool:
         """Return whether the WAL can persist the entries of a peer's message, together with those admitted before."""
-        if not payload_bytes or self._wal.admit(group.group_id, RECORD_BYTES_FACTOR * payload_bytes):
+        if not (payload_bytes := message.payload_bytes()):
+            return True
+        # The bound must be tight. If a quorum refuses an entry that the leader has stored, no deletion can commit.
+        size_bytes = payload_bytes + MAX_RECORD_OVERHEAD_BYTES * len(message.payloads())
+        if self._wal.admit(group.group_id, min(size_bytes, RECORD_BYTES_FACTOR * payload_bytes)):
             return True
         self._refused_at[group.group_id] = _position(group)
         return False
