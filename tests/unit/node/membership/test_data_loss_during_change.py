@@ -47,7 +47,7 @@ def test_acknowledged_write_survives_the_loss_of_one_data_dir(protocol: str) -> 
     while not cluster.nodes[full]._wal.is_full:
         cluster.run(write(f"/fill-{next(fillers)}", 700))
     cluster.pass_time(1)
-    cluster.run(write("/acknowledged", 12_000))
+    cluster.run(write("/acknowledged", cluster.settings.storage.segment_bytes))
     cluster.pass_time(0.5)
     assert holders(b"/acknowledged") == {leader, wiped, slow}
 
