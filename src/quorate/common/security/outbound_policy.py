@@ -13,10 +13,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final, TypeAlias
 
 import msgspec
+
+from quorate.common.security.ip_addresses import is_public, parse_ip
 
 _IpAddress: TypeAlias = IPv4Address | IPv6Address
 _IsLocal: TypeAlias = Callable[[_IpAddress], bool]
@@ -61,7 +63,7 @@ class AllowList:
         if not self._names and not self._networks:
             return True
         try:
-            address = ip_address(host)
+            address = parse_ip(host)
         except ValueError:
             host = host.lower().removesuffix(".")
             if not re.fullmatch(r"[\w.-]+", host, re.ASCII):  # The resolver ignores what follows a NUL character.
@@ -144,7 +146,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
         if self.allow_list and not (allow_list := AllowList(self.allow_list)).allows(str(dialed)):
             if not allow_list.allows(host):
                 raise DestinationRefused(f"the host {host} is not in {self.allow_list_setting}")
-            if not self.trusts_listed_names and not target.is_global:
+            if not self.trusts_listed_names and not is_public(target):
                 raise DestinationRefused(
                     f"{host} has the internal address {address}, which is not in {self.allow_list_setting}"
                 )
@@ -204,17 +206,19 @@ def _is_network(host: str) -> bool:
 
 def _normalize(text: str) -> _IpAddress:
     """Return the address that the operating system connects to when it is given this one."""
-    address = ip_address(text)
+    address = parse_ip(text)
     if isinstance(address, IPv6Address) and not address.is_link_local:
-        address = address.ipv4_mapped or IPv6Address(address.packed)  # Only a link-local address needs its zone.
+        address = IPv6Address(address.packed)  # Only a link-local address needs its zone.
     if address.is_unspecified:
-        return ip_address("127.0.0.1" if address.version == 4 else "::1")
+        return parse_ip("127.0.0.1" if address.version == 4 else "::1")
     return address
 
 
 def _final_target(address: _IpAddress) -> _IpAddress:
     """Return the address for comparisons: without a zone, and as a NAT64 gateway translates it."""
-    return ip_address(address.packed[-4:] if any(address in prefix for prefix in _NAT64) else address.packed)
+    if address.version == 4 or any(address in prefix for prefix in _NAT64):
+        return IPv4Address(address.packed[-4:])
+    return IPv6Address(address.packed)
 
 
 def _addresses_of(host: str, resolved: Mapping[str, Sequence[str]]) -> list[_IpAddress]:

@@ -15,13 +15,13 @@ client_ca = "clients.pem"
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
+from quorate.common.security.ip_addresses import parse_ip
 from quorate.node.config.reader import SettingsReader
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES
 from quorate.services.settings import path_setting
@@ -152,7 +152,7 @@ def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
 def is_loopback(host: str) -> bool:
     """Return whether `host` is reachable only from this machine."""
     try:
-        return ipaddress.ip_address(host).is_loopback
+        return parse_ip(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
 

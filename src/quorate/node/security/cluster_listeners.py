@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from ipaddress import ip_address
 
 from msgspec.structs import replace
 
+from quorate.common.security.ip_addresses import parse_ip
 from quorate.common.security.outbound_policy import ClusterListener, OutboundPolicy, parse_destination
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.address import parse_address
@@ -88,5 +88,5 @@ def _listener(address: str, peer_address: str, ips: tuple[str, ...], is_wildcard
 def _is_unspecified(host: str) -> bool:
     """Return whether `host` is a wildcard in any spelling, such as `0` or `::0`."""
     with suppress(ValueError):
-        return ip_address(host).is_unspecified
+        return parse_ip(host).is_unspecified
     return not host.strip("0.")

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import re
 from typing import Final
 
 import msgspec
+
+from quorate.common.security.ip_addresses import parse_ip
 
 MAX_TTL_S: Final = (1 << 31) - 1
 MAX_TTL_PATTERNS: Final = 1_000
@@ -71,6 +72,6 @@ def parse_recursor(text: str) -> tuple[str, int]:
     match = re.fullmatch(r"(?:\[(.+)\]|([^:]+))(?::([0-9]{1,5}))?", text)
     host, port = (match[1] or match[2], int(match[3] or 53)) if match else (text, 53)
     with contextlib.suppress(ValueError):
-        if 0 < port <= 0xFFFF and not (address := ipaddress.ip_address(host)).is_unspecified:
+        if 0 < port <= 0xFFFF and not (address := parse_ip(host)).is_unspecified:
             return str(address), port
     raise ValueError(f"a recursor must be an IP address with an optional port, such as 10.0.0.2:53, not {text!r}")

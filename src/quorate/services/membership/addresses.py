@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from functools import lru_cache
 from typing import Final
+
+from quorate.common.security.ip_addresses import parse_ip
 
 _ADDRESS: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]{1,253})):([0-9]{1,5})", re.ASCII)
 
@@ -25,7 +26,7 @@ def normalize_address(text: str) -> str:
     host = (match[1] or match[2]).lower()
     if match[1] is not None or re.fullmatch(r"[0-9.]+", host):
         try:
-            ip = ipaddress.ip_address(host)
+            ip = parse_ip(host)
         except ValueError as error:
             raise ValueError(f"{text!r} is not a valid address: {error}") from error
         if ip.is_unspecified:

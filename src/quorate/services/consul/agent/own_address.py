@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import socket
 from typing import Final
 
 from quorate.common.runtime.log_throttle import LogLimiter
+from quorate.common.security.ip_addresses import parse_ip
 from quorate.net.peer.dialer import resolve
 from quorate.services.consul.backend import Backend
 
@@ -39,7 +39,7 @@ class OwnAddress:
     def get(self, host: str) -> str | None:
         """Return the last known address of `host`, or else `host`. Return None early in the first lookup."""
         with contextlib.suppress(ValueError):
-            ipaddress.ip_address(host)
+            parse_ip(host)
             return host
         now_ms = self._backend.group.now_ms()
         if host != self._host:
@@ -91,5 +91,5 @@ class OwnAddress:
 
 
 def _is_routable(text: str) -> bool:
-    address = ipaddress.ip_address(text)
+    address = parse_ip(text)
     return not (address.is_loopback or address.is_link_local)

@@ -6,7 +6,6 @@ Loading checks everything and changes nothing, so a reload with an invalid file 
 from __future__ import annotations
 
 import fcntl
-import ipaddress
 import socket
 import ssl
 from collections.abc import Iterator, Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from quorate.common.security.ip_addresses import parse_ip
 from quorate.net.tls.contexts import default_context, load_certificate, server_context
 from quorate.services.consul.client_agent import config_syntax
 from quorate.services.consul.client_agent.config_syntax import Members
@@ -80,7 +80,7 @@ class AgentConfig:
                 return address.strip("[]")
         loopback = ""
         for address in filter(None, map(_source_address, self.servers)):
-            if not ipaddress.ip_address(address).is_loopback:
+            if not parse_ip(address).is_loopback:
                 return address
             loopback = loopback or address  # This server is on the same host, but the next one may not be.
         if loopback and "GetPrivateIP" not in self.settings.advertise_addr + self.settings.bind_addr:

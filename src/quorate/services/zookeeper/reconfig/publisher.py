@@ -11,10 +11,10 @@ another cluster is replaced too.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from quorate.common.security.ip_addresses import parse_ip
 from quorate.services.api import ClusterAdmin, Group, Membership
 from quorate.services.zookeeper.reconfig.servers import Server, format_config, parse_config
 from quorate.services.zookeeper.store import commands
@@ -135,7 +135,7 @@ class ConfigPublisher:
 def _is_loopback(address: str) -> bool:
     host = address.rpartition(":")[0].strip("[]")
     try:
-        return ipaddress.ip_address(host).is_loopback
+        return parse_ip(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
 
