@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -168,7 +169,13 @@ class FiniteRange(click.FloatRange):
         return number
 
 
-class CountRange(click.ParamType[range]):
+if TYPE_CHECKING:
+    RangeType = click.ParamType[range]
+else:
+    RangeType = click.ParamType  # not generic before click 8.4
+
+
+class CountRange(RangeType):
     """A count such as `5`, or an inclusive range of counts such as `3-9`."""
 
     name = "count"
