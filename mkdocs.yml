@@ -136,6 +136,7 @@ nav:
       - operations/kubernetes.md
       - operations/deploy-consul-agents.md
       - operations/tls.md
+      - operations/reverse-proxy.md
       - operations/access-control.md
       - operations/outbound.md
       - operations/zookeeper-acls.md

@@ -17,6 +17,7 @@
 #   iproute2, jq, openssl             used by the commands in the documentation
 #   bind9-dnsutils                    dig, for the tests of the DNS interface
 #   haproxy                           finds its backends through the DNS interface
+#   nginx                             the reverse proxy of docs/operations/reverse-proxy.md
 #   systemd                           systemd-analyze validates deploy/quorate.service
 #   npm                               fetches grpc-js, a gRPC client
 #   fish, zsh                         shells for which the command line's completion is tested
@@ -24,17 +25,20 @@
 # For Kubernetes, Vault, Consul and its consumers, see scripts/install-from-conda.sh.
 #
 # This script is idempotent. Debian may start etcd as a system service on ports 2379 and 2380, which `quorate up`
-# needs. Free them with `systemctl disable --now etcd`. Debian may also start Prometheus on port 9090.
+# needs. Free them with `systemctl disable --now etcd`. Debian may also start Prometheus on port 9090,
+# and nginx on port 80.
 set -euo pipefail
 
 packages=(
   bind9-dnsutils chromium curl default-jdk-headless etcd-client etcd-server fish gcc graphviz haproxy iproute2 jq libc6-dev
-  libcurator-recipes-java mmdebstrap nghttp2-client openssl postgresql prometheus redis-server strace systemd zookeeper zsh
+  libcurator-recipes-java mmdebstrap nghttp2-client nginx openssl postgresql prometheus redis-server strace systemd zookeeper zsh
 )
 # Node.js is often installed from another source, whose package conflicts with Debian's.
 command -v npm >/dev/null || packages+=(npm)
 # Ubuntu has no headless shell, so the tests use the full browser there.
 if grep -qsx ID=debian /etc/os-release; then packages+=(chromium-headless-shell); fi
+# Arguments replace the list. `make wine` uses that.
+if (($#)); then packages=("$@"); fi
 
 if ! command -v apt-get >/dev/null; then
   echo "This script requires apt-get. Install these packages manually: ${packages[*]}" >&2
@@ -52,7 +56,7 @@ if ((${#missing[@]} == 0)); then
   exit 0
 fi
 
-as_root=()
+as_root=(env)  # With `set -u`, bash 3.2 cannot expand an empty array.
 if ((EUID != 0)); then
   as_root=(sudo)
 fi

@@ -161,6 +161,20 @@ def settings(section: Any = NodeConfig, name: str = "") -> Iterator[str]:
     yield table(("Key", "Default", "Description"), rows)
     for key, subsection in subsections.items():
         yield from settings(subsection, key)
+        if subsection is ListenConfig:
+            yield from ("## `[advertise]`", docstrings["advertise"], advertise_table())
+
+
+def advertise_table() -> str:
+    rows = [
+        (
+            f"`advertise.{name}`<br>*address{' or URL' if spec.advertises_urls else ''}*",
+            f"from `listen.{name}`",
+            f"The address at which {spec.title} clients reach this node.",
+        )
+        for name, spec in SERVICES.items()
+    ]
+    return table(("Key", "Default", "Description"), rows)
 
 
 def without_none(annotation: Any) -> Any:

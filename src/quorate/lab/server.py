@@ -36,7 +36,7 @@ from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.player.frames import Frame, digest_of
 from quorate.lab.player.text import Text, to_json
 from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
-from quorate.net.http1.rebinding import foreign_host
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import parse_body, read_json_object, read_query
 from quorate.services.web import RESPONSE_HEADERS, load_page
@@ -173,7 +173,8 @@ class Laboratory:
 class LabServer:
     """Serves the laboratory on the loopback address, to its own page only."""
 
-    def __init__(self) -> None:
+    def __init__(self, allowed_hosts: Sequence[str] = ()) -> None:
+        self._hosts = HostPolicy("--allowed-host", allowed_hosts)
         self._laboratory = Laboratory()
         # Some demos run the simulator, which needs a thread without an event loop, and one run at a time.
         self._thread = ThreadPoolExecutor(1)
@@ -197,9 +198,10 @@ class LabServer:
         self._thread.shutdown(cancel_futures=True)
 
     def _handle(self, request: Request) -> HandlerResult:
-        own_origin = f"http://{request.headers.get('host', '')}"
-        if foreign_host(HOST, request) is not None or request.headers.get("origin", own_origin) != own_origin:
-            return text_response(f"the laboratory serves only its own page on {HOST}\n", HTTPStatus.FORBIDDEN)
+        if problem := self._hosts.host_problem(request):
+            return text_response(f"{problem}\n", HTTPStatus.MISDIRECTED_REQUEST)
+        if problem := self._hosts.origin_problem(request):
+            return text_response(f"{problem}\n", HTTPStatus.FORBIDDEN)
         try:
             read_query(request)
             if request.method in ("GET", "HEAD") and request.path in self._pages:

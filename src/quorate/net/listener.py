@@ -11,8 +11,8 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from quorate.common.runtime.log_throttle import RejectionLogThrottle
@@ -27,14 +27,14 @@ _log = logging.getLogger(__name__)
 BACKLOG: Final = 4096
 """Length of the kernel's accept queue. If it overflows, clients retry after a second."""
 
-TCP_KEEPALIVE_OPTIONS: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
+TCP_KEEPALIVE_OPTIONS: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPALIVE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
 """TCP keep-alive settings (times in seconds), applied if the platform has them. They are the only way to detect a dead
-client that just reads, such as that of a JSON watch.
+client that just reads, such as that of a JSON watch. `TCP_KEEPALIVE` is the name of `TCP_KEEPIDLE` on macOS.
 """
 
 
 class Listener:
-    """Accepts TCP connections on one address, with TCP keep-alive, and hands them to a protocol after TLS."""
+    """Accepts TCP connections on its addresses, with TCP keep-alive, and hands them to a protocol after TLS."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Listener:
         self._handshake_timeout_s = handshake_timeout_s
         self._backlog = backlog
         self._receive_buffer_bytes = receive_buffer_bytes
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._tls_acceptor: TlsAcceptor | None = None
         self._acceptor = Worker(input_scheduler.scheduler, Priority.FOREGROUND, self._accept_waiting)
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -63,9 +63,10 @@ class Listener:
         port: int,
         credentials: TlsCredentials | ssl.SSLContext | None = None,
         *,
+        secondary: Sequence[tuple[str, int]] = (),
         start_serving: bool = True,
     ) -> None:
-        """Bind the address, or raise `OSError`. Without `credentials`, connections use plaintext.
+        """Bind the address and the `secondary` ones, or raise `OSError`. Without `credentials`, they use plaintext.
 
         If `start_serving` is False, connections are refused until the method of that name is called.
         """
@@ -75,9 +76,12 @@ class Listener:
             )
         loop = asyncio.get_running_loop()
         backlog = 1 if _accepts_whole_backlog(loop) else self._backlog
+        self._servers = []
         try:
             # With start_serving=True, asyncio yields after it has bound the port, and a cancellation leaks the socket.
-            self._server = await loop.create_server(self._on_accepted, host, port, backlog=backlog, start_serving=False)
+            for address in ((host, port), *secondary):
+                server = await loop.create_server(self._on_accepted, *address, backlog=backlog, start_serving=False)
+                self._servers.append(server)
             for listener in self._real_sockets():
                 _set_inherited_options(listener, self._receive_buffer_bytes)
             if start_serving:
@@ -87,8 +91,9 @@ class Listener:
             raise
 
     async def start_serving(self) -> None:
-        assert self._server is not None
-        await self._server.start_serving()
+        assert self._servers
+        for server in self._servers:
+            await server.start_serving()
         if _accepts_whole_backlog(asyncio.get_running_loop()):
             for listener in self._real_sockets():
                 with _borrow_socket(listener) as borrowed:
@@ -96,29 +101,26 @@ class Listener:
 
     @property
     def port(self) -> int:
-        """The bound port, which the operating system chooses if 0 was requested."""
-        assert self._server is not None
-        port: int = self._server.sockets[0].getsockname()[1]
+        """The first bound port, which the operating system chooses if 0 was requested."""
+        port: int = self._servers[0].sockets[0].getsockname()[1]
         return port
 
     @property
-    def bound_address(self) -> tuple[int, Any]:
-        """The address family and the socket address. If the host name has several addresses, this is the first."""
-        assert self._server is not None
-        return self._server.sockets[0].family, self._server.sockets[0].getsockname()
+    def bound_addresses(self) -> list[tuple[int, Any]]:
+        """The family and socket address of each address. Of a host name's addresses, only the first is included."""
+        return [(server.sockets[0].family, server.sockets[0].getsockname()) for server in self._servers]
 
     def close(self) -> None:
         """Stop listening, and abort the TLS handshakes in progress."""
         self._acceptor.cancel()
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
         if self._tls_acceptor is not None:
             self._tls_acceptor.close()
 
     def _real_sockets(self) -> list[Any]:
         """Return the listening sockets. The simulated loop has none, and accepts all connections itself."""
-        sockets = () if self._server is None else self._server.sockets
-        return [listener for listener in sockets if hasattr(listener, "fileno")]
+        return [listener for server in self._servers for listener in server.sockets if hasattr(listener, "fileno")]
 
     def _create_protocol(self) -> asyncio.Protocol:
         return self._protocol_factory() if self._tls_acceptor is None else self._tls_acceptor.create_protocol()
@@ -187,7 +189,7 @@ def _set_inherited_options(listener: Any, receive_buffer_bytes: int | None) -> N
             borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer_bytes)
         borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in TCP_KEEPALIVE_OPTIONS:
-            if hasattr(socket, name):
+            with suppress(AttributeError, OSError):  # Python may know an option that the system lacks, as under Wine.
                 borrowed.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 

@@ -93,8 +93,14 @@ class HostedService:
     port: int = 0
     problem: str = ""
     """Why this node cannot serve the service's clients. It then only replicates, and creates no frontend."""
-    extra_addresses: Mapping[str, Address] = field(default_factory=dict)
+    extra_addresses: Mapping[str, tuple[Address, ...]] = field(default_factory=dict)
     """The addresses of the service's further listeners, by name."""
+    secondary_addresses: tuple[Address, ...] = ()
+    """The frontend's listen addresses after the first."""
+
+    @property
+    def addresses(self) -> tuple[Address, ...]:
+        return Address(self.host, self.port), *self.secondary_addresses
 
 
 ServiceFinder: TypeAlias = Callable[[str], Awaitable[HostedService | None]]
@@ -377,7 +383,7 @@ class GroupManager:
             return f"its release or its program does not include the service {name}"
         if hosted.problem or not hosted.host or not self._environment.process_id:  # A simulated node has no real ports.
             return hosted.problem or None
-        addresses = {name: Address(hosted.host, hosted.port), **hosted.extra_addresses}
+        addresses = {name: hosted.addresses, **hosted.extra_addresses}
         if problems := await asyncio.to_thread(listener_problems, addresses):
             return "; ".join(problems)
         return await hosted.service.find_problem() if hosted.service.find_problem is not None else None

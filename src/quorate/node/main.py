@@ -17,7 +17,7 @@ from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.log_config import configure_logging
 from quorate.net.server.connection_budget import ConnectionBudget
-from quorate.node.config.address import Address, wildcard_mismatch
+from quorate.node.config.address import format_addresses, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
 from quorate.node.group_manager import HostedService
 from quorate.node.host.allocator import tune_allocator
@@ -88,7 +88,7 @@ async def _run(config: NodeConfig) -> int:
         _log.error("cannot use the data directory %s: %s", config.data, error)
         return EXIT_BAD_CONFIG
     try:
-        if problems := listener_problems(config.listeners()):
+        if problems := listener_problems({name: config.listen.addresses(name) for name in config.listeners()}):
             _log.error("cannot start: %s", "; ".join(problems))
             return EXIT_FAILED
         connections = ConnectionBudget(FdLimit(config).client_capacity)
@@ -138,12 +138,13 @@ async def run_until_stopped(
     gc_task = asyncio.create_task(_manage_memory(gc_scheduler, node))
     gc_task.add_done_callback(lambda task: task.cancelled() or task.result())
     # Until the node joins a cluster it has no client listeners, and `Node.start` logs what it is waiting for.
-    served = {hosted.service.name: Address(hosted.host, hosted.port) for hosted in node.served()}
-    clients = "".join(f"{name} clients on {address}, " for name, address in served.items()) if node.groups() else ""
-    _log.info("serving %speers on %s, admin on %s", clients, config.listen.peer, config.listen.admin)
-    for name, address in served.items():
-        if (mismatch := wildcard_mismatch(address, config.members[config.node])) is not None:
-            _log.warning("listen.%s: %s", name, mismatch)
+    served, listen = {hosted.service.name: hosted.addresses for hosted in node.served()}, config.listen.to_text()
+    clients = "".join(f"{name} clients on {format_addresses(addresses)}, " for name, addresses in served.items())
+    _log.info("serving %speers on %s, admin on %s", clients if node.groups() else "", listen["peer"], listen["admin"])
+    for name, addresses in served.items():
+        mismatches = [wildcard_mismatch(address, config.members[config.node]) for address in addresses]
+        if all(mismatches) and name not in config.advertise:
+            _log.warning("listen.%s: %s", name, mismatches[0])
     node.failed.add_done_callback(lambda _: stop_event.set())
     reload_task = asyncio.create_task(security.reload_forever(reload_event or asyncio.Event()))
     reload_task.add_done_callback(_log_reload_failure)
@@ -192,8 +193,11 @@ def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None =
     )
     spec = SERVICES[name]
     service = spec.create_service(config.service_configs[name], context)
-    extra_addresses = {listener.name: config.listen[listener.name] for listener in spec.extra_listeners}
-    return HostedService(spec.group_id, service, *config.listen[name], extra_addresses=extra_addresses)
+    extra_addresses = {listener.name: config.listen.addresses(listener.name) for listener in spec.extra_listeners}
+    addresses = config.listen.addresses(name)
+    return HostedService(
+        spec.group_id, service, *addresses[0], extra_addresses=extra_addresses, secondary_addresses=addresses[1:]
+    )
 
 
 async def _find_service(config: NodeConfig, security: SecurityContext, name: str) -> HostedService | None:

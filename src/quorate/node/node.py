@@ -49,7 +49,7 @@ from quorate.node.admin.tasks import TaskRoutes
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
 from quorate.node.backup.schedule import BackupSchedule
-from quorate.node.config.address import NO_ADDRESS
+from quorate.node.config.address import NO_ADDRESS, format_addresses
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
 from quorate.node.data_dir import DataDirectory, FormatRecorder, open_data_dir, schedule_quarantine
@@ -421,6 +421,9 @@ class Node:
         return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
+            secondary_addresses=hosted.secondary_addresses,
+            advertised_address=config.advertise.get(hosted.service.name, ""),
+            is_own_host=self._security.authorizer.is_own_host,
             extra_addresses=hosted.extra_addresses,
             admin_address=str(config.listen.admin),
             limits=config.limits,
@@ -470,9 +473,10 @@ class Node:
         if self._security.audit is not None:
             self._listener.on_rejected = partial(self._security.audit.record_rejected_connection, "peer")
         if listen.peer != NO_ADDRESS:
-            await self._listener.start(listen.peer.host, listen.peer.port)
+            await self._listener.start(*listen.peer, listen.secondary.get("peer", ()))
         if listen.admin != NO_ADDRESS:
-            await self._admin.listener.bind(listen.admin.host, listen.admin.port, self._security.credentials("admin"))
+            credentials = self._security.credentials("admin")
+            await self._admin.listener.bind(*listen.admin, credentials, secondary=listen.secondary.get("admin", ()))
         if is_member:
             await self._group_manager.open_frontends()
         else:
@@ -510,7 +514,9 @@ class Node:
         await self._start_groups()
         self.peer_status.force_reconnect()
         await self._group_manager.open_frontends()
-        served = [f"{hosted.service.name} on {hosted.host}:{hosted.port}" for hosted in self._group_manager.served()]
+        served = [
+            f"{hosted.service.name} on {format_addresses(hosted.addresses)}" for hosted in self._group_manager.served()
+        ]
         _log.info("joined the cluster: serving %s", ", ".join(served) or "the services that it has enabled")
 
     async def stop(self) -> None:
@@ -813,6 +819,12 @@ class Node:
 
     def admin_address(self, node: int) -> str:
         return str(self.config.listen.admin) if node == self.config.node else self._admission.admin_address(node)
+
+    def listen_addresses(self, node: int, listener: str) -> list[str]:
+        stated = (
+            self.cluster_listeners.own if node == self.config.node else self._admission.peer_listeners.get(node, {})
+        )
+        return stated[listener].split(",") if stated.get(listener) else []
 
     def wall_ms(self) -> int:
         return self._environment.wall_ms()

@@ -23,7 +23,6 @@ from quorate.net.wire.admin import (
     RouterStatus,
 )
 from quorate.node.backup.schedule import BackupSchedule
-from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
 from quorate.node.data_dir import DataDirectory
 from quorate.node.group_manager import GroupManager
@@ -148,7 +147,10 @@ class StatusReporter:
             endpoints={
                 "peer": str(config.listen.peer),
                 "admin": str(config.listen.admin),
-                **{hosted.service.name: str(Address(hosted.host, hosted.port)) for hosted in manager.served()},
+                **{
+                    hosted.service.name: config.advertise.get(hosted.service.name) or str(hosted.addresses[0])
+                    for hosted in manager.served()
+                },
             },
         )
 

@@ -675,7 +675,7 @@ class Member:
     """The member's name. It is empty until the member has first joined."""
     client_address: str = ""
     """The host:port at which clients of the calling service reach the member. It is empty until the member has first
-    joined.
+    joined. If the service has `ServiceSpec.advertises_urls`, it may start with a scheme.
     """
     uses_peer_tls: bool = False
     """Whether this node is configured to use TLS with its peers, and so with `address`."""
@@ -867,8 +867,14 @@ class FrontendConfig:
 
     host: str
     port: int
-    extra_addresses: Mapping[str, tuple[str, int]] = field(default_factory=dict, kw_only=True)
-    """The host and port of each of the service's `extra_listeners`, by name. The frontend opens only those that are
+    secondary_addresses: Sequence[tuple[str, int]] = field(default=(), kw_only=True)
+    """The further addresses on which the frontend must listen, if the operator has configured several."""
+    advertised_address: str = field(default="", kw_only=True)
+    """The service's value in `[advertise]`, if it has one."""
+    is_own_host: Callable[[str], bool] = field(default=lambda name: False, kw_only=True)
+    """Returns whether the node's configuration or certificate has a host name, which must be in lower case."""
+    extra_addresses: Mapping[str, Sequence[tuple[str, int]]] = field(default_factory=dict, kw_only=True)
+    """The addresses of each of the service's `extra_listeners`, by name. The frontend opens only those that are
     listed, and a simulated node lists none.
     """
     admin_address: str = ""
@@ -916,6 +922,16 @@ class FrontendConfig:
     heartbeat_interval_ms: int = 80
     election_timeout_ms: int = 300
     """The node's timing, which the frontend reports to clients on request."""
+
+    @property
+    def addresses(self) -> list[tuple[str, int]]:
+        """All addresses on which the frontend must listen."""
+        return [(self.host, self.port), *self.secondary_addresses]
+
+
+def client_url(address: str, scheme: str) -> str:
+    """Return the URL of a `Member.client_address`, with `scheme` unless the member advertises its own."""
+    return address if "://" in address else f"{scheme}://{address}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,6 +62,8 @@ class ServiceSpec:
     """The default consensus protocol."""
     alpn: tuple[str, ...] = ()
     """The application protocols that the listener offers in a TLS handshake."""
+    advertises_urls: bool = False
+    """Whether clients learn the URLs of the members, so that the value in `[advertise]` may have a scheme."""
     is_default: bool = False
     """Whether a cluster is bootstrapped with this service if `services` is not set."""
     first_format: int = 0
@@ -130,6 +132,7 @@ _SPECS: Final = (
         port=2379,
         module="quorate.services.etcd.service",
         config_type=EtcdConfig,
+        advertises_urls=True,
         # HTTP/1.1 comes last, because some gRPC clients advertise both protocols and fail if it is selected.
         alpn=("h2", "http/1.1"),
         is_default=True,
@@ -145,6 +148,7 @@ _SPECS: Final = (
         port=8000,
         module="quorate.services.objects.service",
         config_type=ObjectsConfig,
+        advertises_urls=True,
         launcher="quorate serve FILE",
         restore_effect="every object has a new revision",
         free_space_advice="delete objects or cancel tasks (`quorate task list`)",

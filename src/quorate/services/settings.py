@@ -7,6 +7,8 @@ from typing import Any, Final
 
 REDACTED: Final = "(hidden)"
 """Replaces the value of a secret setting in messages and in the node's status."""
+HOST_NAME_PATTERN: Final = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,253}"
+HOST_NAMES_RULE: Final = "a list of host names, without schemes, ports or wildcards"
 
 
 def int_setting(default: int, low: int, high: int) -> Any:
@@ -31,6 +33,11 @@ def name_setting(max_length: int) -> Any:
     """Declare an optional name, which consists of the characters that are safe in host names and labels."""
     expected = f"up to {max_length} letters, digits, '.', '_' or '-'"
     return field(default="", metadata={"pattern": f"[A-Za-z0-9._-]{{0,{max_length}}}", "expected": expected})
+
+
+def host_names_setting() -> Any:
+    """Declare the `allowed_hosts` of an HTTP listener."""
+    return field(default=(), kw_only=True, metadata={"pattern": HOST_NAME_PATTERN, "expected": HOST_NAMES_RULE})
 
 
 def secret_setting() -> Any:

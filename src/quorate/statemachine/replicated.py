@@ -20,6 +20,7 @@ from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, Self, T
 import msgspec
 
 from quorate.common.runtime.format_version import UnknownFormatError
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.consensus.registry import PROTOCOLS
 from quorate.errors import (
@@ -40,7 +41,7 @@ from quorate.node.config.config import (
     TimingConfig,
     TlsConfig,
 )
-from quorate.node.config.security import LISTENERS, is_loopback
+from quorate.node.config.security import LISTENERS
 from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.node import Node

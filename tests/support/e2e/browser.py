@@ -13,12 +13,12 @@ from tests.support.programs import require_program
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(*options: str) -> Iterator[Browser]:
     """Run Chromium, preferring the headless shell. The full browser spends seconds on the toolbar of each window."""
     program = shutil.which("chromium-headless-shell") or require_program("chromium")
     expect.set_options(timeout=1000 * READY_TIMEOUT_S)
     with (
         sync_playwright() as driver,
-        closing(driver.chromium.launch(executable_path=program, args=["--disable-gpu"])) as browser,
+        closing(driver.chromium.launch(executable_path=program, args=["--disable-gpu", *options])) as browser,
     ):
         yield browser

@@ -6,8 +6,7 @@ import re
 
 import pytest
 
-from quorate.common.security.ip_addresses import is_public, parse_ip
-from quorate.node.config.security import is_loopback
+from quorate.common.security.ip_addresses import is_loopback, is_public, parse_ip
 from quorate.services.consul.dns_settings import parse_recursor
 from quorate.services.membership.addresses import normalize_address
 from tests.support.source_modules import MODULES

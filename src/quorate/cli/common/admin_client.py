@@ -19,6 +19,7 @@ import h11
 import msgspec
 
 from quorate.cli.common.credentials import Credentials
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.common.security.principal import principal_of
 from quorate.net.http1.client import EmptyResponseError, HttpConnection
 from quorate.net.wire.admin import (
@@ -33,7 +34,6 @@ from quorate.net.wire.admin import (
     ShardList,
 )
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
-from quorate.node.config.security import is_loopback
 from quorate.objects.protocol.task_info import TaskPage
 from quorate.services.etcd.common.config import ADMIN_METHOD
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 import sys
 import threading
 import webbrowser
@@ -19,6 +20,7 @@ from quorate.lab.interactive.link import Link, parse_link, split_fields
 from quorate.lab.interactive.session import Session
 from quorate.lab.player.frames import Frame
 from quorate.lab.server import Laboratory, LabServer
+from quorate.services.settings import HOST_NAME_PATTERN
 
 DEFAULT_PORT = 7420
 
@@ -36,9 +38,16 @@ Examples:
 @click.option(
     "--port", type=click.IntRange(0, 65535), default=DEFAULT_PORT, show_default=True, help="0 picks a free port."
 )
+@click.option(
+    "--allowed-host",
+    "allowed_hosts",
+    multiple=True,
+    metavar="NAME",
+    help="Also serve this host name, which a reverse proxy forwards. Can be repeated.",
+)
 @click.option("--no-browser", is_flag=True, help="Only print the URL.")
 @click.option("--replay", is_flag=True, help="Print the steps and the digest of LINK instead of serving the page.")
-def lab(link: str, port: int, no_browser: bool, replay: bool) -> None:
+def lab(link: str, port: int, allowed_hosts: tuple[str, ...], no_browser: bool, replay: bool) -> None:
     """Watch and break Paxos, Raft, ZAB and more in the browser.
 
     The laboratory runs the real protocol code one step at a time, and needs no cluster. It listens only on loopback.
@@ -46,6 +55,10 @@ def lab(link: str, port: int, no_browser: bool, replay: bool) -> None:
 
     With --replay, the exit code is 1 if the run ends in a violation.
     """
+    for name in allowed_hosts:
+        if not re.fullmatch(HOST_NAME_PATTERN, name):
+            problem = f"{name!r} must be a host name, without a scheme, port or wildcard"
+            raise click.BadParameter(problem, param_hint="--allowed-host")
     if replay and not link:
         raise click.UsageError("--replay needs a LINK. Copy it from the laboratory's address bar.")
     link = link.partition("#")[2] if "#" in link or "://" in link else link
@@ -58,7 +71,7 @@ def lab(link: str, port: int, no_browser: bool, replay: bool) -> None:
     except InvalidLink as error:
         raise click.UsageError(str(error)) from error
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(_serve(port, link, not no_browser and _has_display()))
+        asyncio.run(_serve(port, allowed_hosts, link, not no_browser and _has_display()))
 
 
 def _replay(link: str) -> int:
@@ -100,8 +113,8 @@ def _has_display() -> bool:
     return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
 
 
-async def _serve(port: int, link: str, opens_browser: bool) -> None:
-    server = LabServer()
+async def _serve(port: int, allowed_hosts: Sequence[str], link: str, opens_browser: bool) -> None:
+    server = LabServer(allowed_hosts)
     try:
         url = await server.start(port) + (f"#{link}" if link else "")
     except OSError as error:

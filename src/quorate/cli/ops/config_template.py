@@ -17,11 +17,11 @@ from pathlib import Path, PurePath
 from typing import Any, TypeAlias
 
 from quorate.cli.common.errors import InvalidConfigError
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
-from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, load_config
+from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, listen_value, load_config
 from quorate.node.config.protocols import CLUSTER_SERVICE, format_protocols, parse_stored_protocols
 from quorate.node.config.reader import toml_value
-from quorate.node.config.security import is_loopback
 from quorate.services.registry import SERVICES, listeners_of
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -126,6 +126,10 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
         "secret_file": "the same file as on the other nodes",
         "cert": f"create with: quorate certs node {spec.node} {spec.peer.host}",
     }
+    if spec.node != old_node or spec.peer != old_peer:
+        for service in settings.get("advertise", ()):
+            settings["advertise"][service] = ""
+            comments[f"advertise.{service}"] = "fill in the address at which clients reach the new node"
     if not _is_same_machine(old_peer, spec.peer):
         # With a copied host label, the new node could never hold a replica of a shard that the old one holds.
         for label in ("host", "zone"):
@@ -149,8 +153,12 @@ def start_command(services: Collection[str], template: Settings) -> str:
 def listening_addresses(settings: Settings) -> list[Address]:
     """Return the addresses on which a node listens, with its peer host in place of a wildcard."""
     peer = parse_address(settings["members"][str(settings["node"])])
-    addresses = map(parse_address, settings["listen"].values())
+    addresses = [address for value in settings["listen"].values() for address in _parse_listen_value(value)]
     return [Address(peer.host, address.port) if address.host in WILDCARD_HOSTS else address for address in addresses]
+
+
+def _parse_listen_value(value: str | list[str]) -> list[Address]:
+    return [parse_address(text) for text in ([value] if isinstance(value, str) else value)]
 
 
 def _is_same_machine(first: Address, second: Address) -> bool:
@@ -158,7 +166,7 @@ def _is_same_machine(first: Address, second: Address) -> bool:
 
 
 def _listen_section(
-    spec: NodeSpec, template_listen: Mapping[str, str], old_peer: Address, in_use: Collection[Address]
+    spec: NodeSpec, template_listen: Settings, old_peer: Address, in_use: Collection[Address]
 ) -> Settings:
     """Return the `[listen]` section, in which each listener is reachable from the same hosts as in the template."""
     peer, defaults = spec.peer, ListenConfig(old_peer)
@@ -171,20 +179,27 @@ def _listen_section(
     local_listeners = listeners_of(name for name in SERVICES if not SERVICES[name].launcher)
     spare = [name for name in template_listen if name in local_listeners]
     for name in dict.fromkeys(("peer", "admin", *listeners_of(spec.services), *spare)):
-        address: Address = parse_address(template_listen[name]) if name in template_listen else defaults[name]
-        is_portable = address.host in WILDCARD_HOSTS or (is_loopback(address.host) and address.host != old_peer.host)
-        stays_local = is_loopback(address.host) and not is_loopback(peer.host)
-        host = address.host if is_portable or stays_local or peer.host == old_peer.host else peer.host
-        if name == "peer":
-            if address.host in WILDCARD_HOSTS:
-                listen[name] = str(Address(host, peer.port))
+        old = _parse_listen_value(template_listen[name]) if name in template_listen else [defaults[name]]
+        if name == "peer" and len(old) == 1 and old[0].host not in WILDCARD_HOSTS:
             continue
-        port = address.port + port_offset if address.port + port_offset in _UNPRIVILEGED_PORTS else address.port
-        while port in used_ports:
-            port = port + 1 if port + 1 in _UNPRIVILEGED_PORTS else _UNPRIVILEGED_PORTS.start
-        used_ports.add(port)
-        listen[name] = str(Address(host, port))
+        new_ports = {old[0].port: peer.port} if name == "peer" else {}
+        for _, old_port in old:
+            if old_port not in new_ports:
+                port = old_port + port_offset if old_port + port_offset in _UNPRIVILEGED_PORTS else old_port
+                while port in used_ports:
+                    port = port + 1 if port + 1 in _UNPRIVILEGED_PORTS else _UNPRIVILEGED_PORTS.start
+                used_ports.add(port)
+                new_ports[old_port] = port
+        new = (Address(_new_host(address.host, old_peer, peer), new_ports[address.port]) for address in old)
+        listen[name] = listen_value(dict.fromkeys(new))
     return listen
+
+
+def _new_host(host: str, old_peer: Address, peer: Address) -> str:
+    """Return the host on which the node at `peer` listens if the node at `old_peer` listens on `host`."""
+    is_portable = host in WILDCARD_HOSTS or (is_loopback(host) and host != old_peer.host)
+    stays_local = is_loopback(host) and not is_loopback(peer.host)
+    return host if is_portable or stays_local or peer.host == old_peer.host else peer.host
 
 
 def _rename_files(settings: dict[str, Any], old_node: int, node: int, *, shares_files: bool) -> None:
@@ -214,7 +229,8 @@ def _toml_lines(section: Settings, comments: Mapping[str, str], prefix: str = ""
     for name, value in section.items():
         if not isinstance(value, Mapping):
             line = f"{name} = {toml_value(value)}"
-            yield f"{line:{_COMMENT_COLUMN - 1}} # {comments[name]}" if name in comments else line
+            comment = comments.get(prefix + name) or comments.get(name)
+            yield f"{line:{_COMMENT_COLUMN - 1}} # {comment}" if comment else line
     for name, value in section.items():
         if isinstance(value, Mapping):
             yield f"[{prefix}{name}]"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import socket
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -62,11 +63,13 @@ _PATH = click.Path(path_type=Path)
     metavar="IP",
     help="Address of this host in the catalog.  [default: the address from which it reaches the servers]",
 )
-@click.option("--client", "client_addr", metavar="IP", help="Address to listen on.  [default: 127.0.0.1]")
+@click.option(
+    "--client", "client_addr", metavar="IP", help="Addresses to listen on, separated by spaces.  [default: 127.0.0.1]"
+)
 @click.option("--http-port", type=int, metavar="PORT", help="Port of the HTTP API, or -1 for none.  [default: 8500]")
 @click.option("--dns-port", type=int, metavar="PORT", help="Port for DNS, or -1 for none.  [default: 8600]")
 @click.option("--enable-local-script-checks", is_flag=True, default=None, help="Run the script checks in the files.")
-@click.option("--check", is_flag=True, help="Check the configuration and exit.")
+@click.option("--check", is_flag=True, help="Report all problems of the configuration, and exit.")
 def agent(
     join: tuple[str, ...],
     config_dir: tuple[Path, ...],
@@ -94,9 +97,17 @@ def agent(
     try:
         config = load()
     except AgentConfigError as error:
+        if check:
+            _print_accepted_settings(error.warnings, error.notes)
         raise InvalidConfigError(str(error)) from None
     if not check:
         sys.exit(run_agent(config, load))
-    for warning in config.warnings:
-        click.echo(f"Warning: {warning}", err=True)
+    _print_accepted_settings(config.warnings, config.notes)
     click.echo("The configuration is valid.")
+
+
+def _print_accepted_settings(warnings: Sequence[str], notes: Sequence[str]) -> None:
+    for note in notes:
+        click.echo(f"Note: {note}", err=True)
+    for warning in warnings:
+        click.echo(f"Warning: {warning}", err=True)

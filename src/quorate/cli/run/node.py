@@ -51,6 +51,7 @@ Examples:
 
 Every setting has an environment variable, such as QUORATE_TIMING_ELECTION_TIMEOUT_MS for timing.election_timeout_ms.
 Write the members as QUORATE_MEMBERS=0=10.0.0.1:3181,1=10.0.0.2:3181,2=10.0.0.3:3181.
+Separate several addresses of one listener with commas too.
 
 A new cluster forms once all nodes in [members] have connected to each other. To add a node to an existing cluster,
 set join = true in FILE, list the node and the current members in [members], and run `quorate member add`.

@@ -62,7 +62,7 @@ from quorate.services.objects.config import ObjectsConfig
 SERVICES = ("etcd", "objects")
 """The services of a local cluster. `quorate.Client` uses etcd for its keys, locks and queues."""
 DEFAULT_ETCD_PORT = registry.SERVICES["etcd"].port
-OVERRIDABLE_SECTIONS = ("objects", "etcd", "timing", "limits", "storage", "log")
+OVERRIDABLE_SECTIONS = ("objects", "etcd", "timing", "limits", "storage", "log", "advertise")
 """The configuration sections that --set may change in a local cluster. This command generates the others."""
 LOAD_WARNING_DELAY_S = 10
 """If the user's file takes longer than this to load, print a hint that it may contain code that never returns."""
@@ -248,9 +248,10 @@ def _local_cluster_settings(
 ) -> dict[str, SettingValue]:
     """Return the settings that the command line gives to every node of a local cluster."""
     for name in overrides:
-        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS:
+        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS and name != "admin.allowed_hosts":
             sections = ", ".join(f"[{section}]" for section in OVERRIDABLE_SECTIONS)
-            raise click.BadParameter(f"without --config, {name} must be in one of {sections}", param_hint="--set")
+            problem = f"without --config, {name} must be in one of {sections}, or be admin.allowed_hosts"
+            raise click.BadParameter(problem, param_hint="--set")
     if cors_origins:
         for _, _, requirement in ObjectsConfig(cors_origins=cors_origins).problems(0):
             raise click.BadParameter(requirement, param_hint="--cors-origin")

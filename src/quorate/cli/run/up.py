@@ -44,7 +44,7 @@ LOCAL_SERVICES = tuple(name for name, spec in SERVICES.items() if not spec.launc
 """The services that this command can run, and with which it forms a new cluster. Each has ports even while it is
 disabled.
 """
-OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log")
+OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log", "advertise")
 """The configuration sections that --set may change. This command generates the others."""
 
 EPILOG = """\b
@@ -105,8 +105,8 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
     multiple=True,
     callback=lambda context, option, value: _parse_settings(value),
     metavar="NAME=VALUE",
-    help=f"Override a setting on all nodes, in {', '.join(f'[{section}]' for section in OVERRIDABLE_SECTIONS)}. Can be "
-    "repeated.",
+    help=f"Override a setting on all nodes, in {', '.join(f'[{section}]' for section in OVERRIDABLE_SECTIONS)}, or "
+    "admin.allowed_hosts. Can be repeated.",
 )
 @fresh_option
 @click.option("--no-restart", is_flag=True, help="Do not restart nodes that exit.")
@@ -171,7 +171,7 @@ def _parse_services(text: str) -> tuple[str, ...]:
 def _parse_settings(settings: tuple[str, ...]) -> dict[str, SettingValue]:
     parsed = parse_settings(settings)
     for name in parsed:
-        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS:
+        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS and name != "admin.allowed_hosts":
             raise click.BadParameter(f"{name} cannot be set here, because `quorate up` generates it")
     return parsed
 

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from quorate.client.shared.slot_cache import SlotCache
+from quorate.common.security.tls_context import default_context
 from quorate.net.http1.client import HttpClient
-from quorate.net.tls.contexts import default_context
 
 EventualConsistency = Literal["one", "session", "quorum", "all"]
 
@@ -134,7 +134,8 @@ class NodePool:
         """
         with contextlib.suppress(OSError, msgspec.DecodeError):
             response = await node.request("GET", "/-/nodes", self.auth_headers)
-            members = [self._node_for_url(url) for url in msgspec.json.decode(response.body, type=_NodeList).nodes]
+            urls = msgspec.json.decode(response.body, type=_NodeList).nodes
+            members = [self._node_for_url(url) for url in urls if node.may_refer_to(url)]
             for removed in [other for other in self._nodes[self._configured_count :] if other not in members]:
                 await self._forget(removed)
             await asyncio.gather(*[self._check_responsive(other) for other in self._nodes])

@@ -112,7 +112,8 @@ class SlotCache:
         if (slot_map := await self._fetch(node)) is not None:
             self._map, self._shards = slot_map, frozenset([shard for _, _, shard in slot_map.slots])
             self._leaders = {**slot_map.leaders, **self._leaders}
-            await asyncio.gather(*(self._check_node(number, url) for number, url in slot_map.nodes.items()))
+            urls = slot_map.nodes.items()
+            await asyncio.gather(*(self._check_node(number, url) for number, url in urls if node.may_refer_to(url)))
         has_learned = before != (self._map.version, [*self._reachable])
         self._refresh_interval_s = (
             REFRESH_INTERVAL_S if has_learned else min(2 * self._refresh_interval_s, MAX_REFRESH_INTERVAL_S)

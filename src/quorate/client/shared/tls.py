@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import Any, Final, Self, TypeAlias
 
-from quorate.net.tls.contexts import default_context
+from quorate.common.security.tls_context import default_context
 
 LOG: Final = logging.getLogger("quorate.client.tls")
 

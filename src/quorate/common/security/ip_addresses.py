@@ -37,3 +37,24 @@ def is_public(address: IPv4Address | IPv6Address) -> bool:
     if address.version == 6 and address not in _GLOBAL_UNICAST:
         return False
     return not any(address in network for network in _SPECIAL_NETWORKS)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is reachable only from this machine."""
+    try:
+        return parse_ip(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
+def addresses_conflict(first: tuple[str, int], second: tuple[str, int]) -> bool:
+    """Return whether two listeners on one machine would bind the same port. A wildcard covers one address family."""
+    if first[1] != second[1]:
+        return False
+    hosts = {first[0].lower(), second[0].lower()}
+    try:
+        one, other = parse_ip(first[0]), parse_ip(second[0])
+    except ValueError:
+        overlapping = ("0.0.0.0", "::", "127.0.0.1", "::1") if "localhost" in hosts else ("0.0.0.0", "::")
+        return len(hosts) == 1 or not hosts.isdisjoint(overlapping)
+    return one.version == other.version and (one == other or one.is_unspecified or other.is_unspecified)

@@ -101,6 +101,8 @@ class ClusterListener(msgspec.Struct, frozen=True):
     """The names and IP addresses at which the listener is known to be reachable."""
     is_wildcard: bool = False
     """Whether it listens on all addresses of its machine, which is this machine if one of `hosts` is local."""
+    is_advertised: bool = False
+    """Whether this is the address that clients learn. It may belong to a reverse proxy, on a common port like 443."""
 
 
 class OutboundPolicy(msgspec.Struct, frozen=True):
@@ -163,7 +165,7 @@ class OutboundPolicy(msgspec.Struct, frozen=True):
         name = host.lower().removesuffix(".")
         if _is_network(host) or any(entry.host == name and entry.port in (0, port) for entry in self.allow):
             return
-        if any(listener.port == port for listener in self.listeners):
+        if any(each.port == port and (not each.is_advertised or name in each.hosts) for each in self.listeners):
             raise _refusal(name, port, "would be resolved by a proxy, and has the port of a listener of this cluster")
         if any(entry.host == name and entry.port in (0, port) for entry in self.deny):
             raise _refusal(name, port, "is in outbound.deny")

@@ -39,12 +39,13 @@ def allows_server_use(certificate: x509.Certificate) -> bool:
 def find_issuers(chain: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]) -> list[x509.Certificate]:
     """Return the CAs on which the first certificate of `chain` depends, from its issuer up to the last known one.
 
-    Like a client, this prefers a valid CA to an expired copy of it, and stops at a trusted root. A superfluous
+    Like a client, this prefers a valid CA to an expired copy of it, and stops at the last trusted CA. A superfluous
     certificate in either file, such as an expired cross-signature, is therefore not part of the result.
     """
     path = [chain[0]]
     while not is_issued_by(path[-1], path[-1]):
-        candidates = [ca for ca in (*trusted, *chain) if ca not in path and is_issued_by(path[-1], ca)]
+        known = trusted if path[-1] in trusted else (*trusted, *chain)
+        candidates = [ca for ca in known if ca not in path and is_issued_by(path[-1], ca)]
         if not candidates:
             break
         path.append(max(candidates, key=lambda ca: (not date_problem(ca), ca in trusted, ca.not_valid_after_utc)))

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import h11
 import msgspec
 
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
+from quorate.net.resolver import connect_by_name
 
 MAX_RESPONSE_BYTES: Final = 64 << 20
 READ_BYTES: Final = 1 << 16
@@ -52,6 +53,13 @@ class HttpClient:
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._last_response_s = float("-inf")
         self._ping_lock = asyncio.Lock()
+
+    def may_refer_to(self, url: str) -> bool:
+        """Return whether a client may use a URL that this server names, which must not be a downgrade from TLS.
+
+        Behind a proxy that terminates TLS, nodes name their plaintext listeners unless they advertise the proxy.
+        """
+        return self._tls is None or url.startswith("https://")
 
     async def request(
         self,
@@ -129,7 +137,8 @@ class HttpClient:
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                return await asyncio.open_connection(*self._address, ssl=self._tls, limit=READ_BYTES)
+                connect = partial(asyncio.open_connection, limit=READ_BYTES)
+                return await connect_by_name(connect, self._address, self._tls)
         except OSError as error:
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:

@@ -14,6 +14,8 @@ from quorate.common.security.principal import ANONYMOUS, Principal
 
 CONNECTION_CLOSE: Final = ("connection", "close")
 """The server closes the connection after a response with this header field."""
+NO_PROXY_BUFFERING: Final = ("x-accel-buffering", "no")
+"""A stream of events needs this header field. By default, nginx holds back a response until its buffer is full."""
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -40,6 +42,8 @@ class Request(msgspec.Struct, frozen=True):
     """A handler whose response may take long calls this with a function that checks the client's credentials. An
     HTTP/1.1 server calls that before each chunk and once a second, and disconnects the client if it returns False.
     """
+    server_host: str = ""
+    """The local IP address of the connection, if it is known."""
 
     @property
     def peer(self) -> str:

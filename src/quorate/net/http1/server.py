@@ -285,6 +285,7 @@ class HttpConnection(asyncio.Protocol):
         """Whether reading from the socket is paused."""
         self._has_eof = False
         """Whether the client has finished sending."""
+        self._server_host = ""
         self._is_subscribed = False
         """Whether the current response is a `Subscription`."""
         self._is_discarding = False
@@ -304,6 +305,8 @@ class HttpConnection(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._host, self._port = str(peer[0]), int(peer[1])
         self.peer = f"{self._host}:{self._port}"
+        if isinstance(local := transport.get_extra_info("sockname"), tuple):
+            self._server_host = str(local[0])
         if not self._server.admit(self, self._principal):
             self._send(TOO_MANY_CONNECTIONS)
             return
@@ -825,4 +828,5 @@ class HttpConnection(asyncio.Protocol):
             self._port,
             self.set_held_bytes,
             self._require_while_open,
+            self._server_host,
         )

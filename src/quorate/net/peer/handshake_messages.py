@@ -73,7 +73,7 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     configured_founders: Sequence[int] = ()
     """The founding members according to the sender's configuration, while it is forming a cluster."""
     listeners: Mapping[str, str] = {}
-    """The `host:port` that each of the sender's listeners binds, or will bind once its service is enabled."""
+    """The comma-separated addresses that each of the sender's listeners binds, or will bind once it is enabled."""
     is_data_node: bool = False
     """Whether the sender is configured as a data node, which joins without having been added."""
 

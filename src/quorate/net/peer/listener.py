@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder
@@ -214,9 +214,10 @@ class PeerListener:
         """Connections that have not completed the handshake, oldest first."""
         self.log_throttle = RejectionLogThrottle()
 
-    async def start(self, host: str, port: int) -> None:
-        """Listen on `host` and `port`. Raise OSError if the address cannot be bound."""
-        await self._listener.bind(host, port, None if self.handshake.tls is None else self.handshake.tls.credentials)
+    async def start(self, host: str, port: int, secondary: Sequence[tuple[str, int]] = ()) -> None:
+        """Listen on `host` and `port`, and on the `secondary` addresses. Raise OSError if one cannot be bound."""
+        credentials = None if self.handshake.tls is None else self.handshake.tls.credentials
+        await self._listener.bind(host, port, credentials, secondary=secondary)
 
     def _accept(self) -> _IncomingConnection:
         connection = _IncomingConnection(self)

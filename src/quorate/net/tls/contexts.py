@@ -2,28 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from quorate.common.security.tls_context import default_context
+
 
 class EncryptedKeyError(OSError):
     """A private key cannot be loaded because it is protected by a passphrase."""
-
-
-def default_context(
-    purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH, ca: str | os.PathLike[str] | None = None
-) -> ssl.SSLContext:
-    """Return `ssl.create_default_context` without the strict RFC 5280 checks that Python 3.13 turned on.
-
-    They reject certificates that etcd, Consul and older Python versions accept, such as a CA from a plain
-    `openssl req -x509`. Upgrading Python would then disconnect a working cluster.
-    """
-    context = ssl.create_default_context(purpose, cafile=ca)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
 
 
 def server_context(

@@ -58,6 +58,10 @@ class AdministeredNode(Protocol):
         """Return the admin address of a member."""
         ...
 
+    def listen_addresses(self, node: int, listener: str) -> list[str]:
+        """Return the addresses that a connected member has configured for a listener."""
+        ...
+
     def request_leader_transfer(self, group: ReplicatedGroup, leader: int, target: int) -> bool:
         """Ask `leader` to transfer the group's leadership to `target`.  Return False if `leader` is not connected."""
         ...

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from quorate.common.runtime.fair_share import ClientId, FairShare
 from quorate.common.security.principal import ANONYMOUS
 from quorate.net.http1.messages import (
+    NO_PROXY_BUFFERING,
     BadRequestError,
     HandlerResult,
     Request,
@@ -194,7 +195,9 @@ class Console:
             caller.permission if session is None else max(caller.permission, ROLE_PERMISSIONS[session.kind])
         )
         user_info = {"user": caller.principal.name, "may_change": max_permission >= Permission.WRITE}
-        return StreamingResponse("text/event-stream", self._stream_status(peer, client, user_info))
+        return StreamingResponse(
+            "text/event-stream", self._stream_status(peer, client, user_info), (NO_PROXY_BUFFERING,)
+        )
 
     async def _stream_status(self, peer: str, client: ClientId, user_info: Mapping[str, Any]) -> AsyncIterator[bytes]:
         self._subscribers.add(peer, client)

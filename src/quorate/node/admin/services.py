@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.http1.strict_input import parse_body
@@ -28,7 +29,6 @@ from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, wait_until_caug
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.config.security import is_loopback
 from quorate.node.group_manager import GroupManager
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
@@ -214,12 +214,12 @@ class ServiceOperations:
                 # Each node finds the port free, even if several nodes on one machine are about to use it.
                 host = parse_address(member.address).host
                 for listener in listeners_of([name]):
-                    address = report.addresses.get(listener, "")
-                    owner = owners.setdefault(("" if is_loopback(host) else host, address), node)
-                    if owner != node:
-                        problems.append(
-                            f"node {node}: listen.{listener} = {address} is also the address of node {owner}"
-                        )
+                    for address in self._node.listen_addresses(node, listener):
+                        owner = owners.setdefault(("" if is_loopback(host) else host, address), node)
+                        if owner != node:
+                            problems.append(
+                                f"node {node}: listen.{listener} = {address} is also the address of node {owner}"
+                            )
         return problems
 
     async def _submit(self, command: CreateGroup | DropGroup) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
@@ -40,6 +41,21 @@ def parse_address(text: str) -> Address:
     if not 1 <= port <= 65535:
         raise ValueError(message)
     return Address(match[1] or match[2], port)
+
+
+def format_addresses(addresses: Iterable[Address]) -> str:
+    """Return addresses as an option or an environment variable lists them."""
+    return ",".join(map(str, addresses))
+
+
+def parse_advertised(text: str) -> tuple[str, Address]:
+    """Parse `host:port` or an HTTP URL into its prefix, such as `https://`, and its address. Raises ValueError."""
+    for prefix, default_port in (("http://", 80), ("https://", 443)):
+        if text.startswith(prefix):
+            authority = text.removeprefix(prefix).removesuffix("/")
+            has_port = ":" in authority.rpartition("]")[2]
+            return prefix, parse_address(authority if has_port else f"{authority}:{default_port}")
+    return "", parse_address(text)
 
 
 def wildcard_mismatch(listener: Address, advertised: Address) -> str | None:

@@ -28,8 +28,17 @@ from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 from quorate.common.runtime.log_config import LogConfig
 from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
+from quorate.common.security.ip_addresses import addresses_conflict, is_loopback
 from quorate.common.security.outbound_policy import NETWORK_RULE, parse_destination
-from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
+from quorate.node.config.address import (
+    NO_ADDRESS,
+    WILDCARD_HOSTS,
+    Address,
+    format_addresses,
+    parse_address,
+    parse_advertised,
+    unreachable_reason,
+)
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import SettingsReader, keys_of, render_section, toml_value
 from quorate.node.config.security import (
@@ -39,7 +48,6 @@ from quorate.node.config.security import (
     AuditConfig,
     OutboundConfig,
     exposure_problem,
-    is_loopback,
     read_insecure,
     read_tls,
 )
@@ -85,6 +93,7 @@ class ListenConfig:
     """The `[listen]` section: the `host:port` addresses that this node listens on.
 
     An address that other machines can reach requires TLS, unless its listener is named in `insecure`.
+    Each key also takes a list of addresses.
     """
 
     peer: Address = field(metadata={"default": "see description"})
@@ -93,14 +102,30 @@ class ListenConfig:
     """The address of the admin HTTP API, which serves `quorate status`, health checks, metrics and the web console."""
     clients: Mapping[str, Address] = field(default_factory=dict, metadata={"is_key": False})
     """The address of each service's listeners, by name. One that is omitted gets its default port on 127.0.0.1."""
+    secondary: Mapping[str, tuple[Address, ...]] = field(default_factory=dict, metadata={"is_key": False})
+    """The further addresses of the listeners that have several. The other fields hold the primary address, which the
+    node reports to peers and clients. It is a loopback address only if all are.
+    """
 
     def __post_init__(self) -> None:
         defaults = {name: Address("127.0.0.1", spec.port) for name, spec in CLIENT_LISTENERS.items()}
         object.__setattr__(self, "clients", MappingProxyType({**defaults, **self.clients}))
 
     def __getitem__(self, listener: str) -> Address:
-        """Return the address of a listener in `LISTENERS`."""
+        """Return the primary address of a listener in `LISTENERS`."""
         return self.peer if listener == "peer" else self.admin if listener == "admin" else self.clients[listener]
+
+    def addresses(self, listener: str) -> tuple[Address, ...]:
+        """Return all addresses of a listener, starting with the primary one."""
+        return self[listener], *self.secondary.get(listener, ())
+
+    def is_loopback_only(self, listener: str) -> bool:
+        """Return whether no other machine can connect to a listener."""
+        return all(is_loopback(address.host) for address in self.addresses(listener))
+
+    def to_text(self) -> dict[str, str]:
+        """Return the comma-separated addresses of every listener."""
+        return {name: format_addresses(self.addresses(name)) for name in LISTENERS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,6 +329,10 @@ class NodeConfig:
     """Either `core` or `data`. Up to 9 core nodes vote on the membership and host all services. A data node hosts only
     shards of objects, and adds itself to the cluster of the other `members`. A member cannot change its role.
     """
+    advertise: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}), metadata={"is_key": False})
+    """The `[advertise]` section: the addresses that clients learn for this node, like etcd's `--advertise-client-urls`.
+    Set them if clients reach the node through a proxy, NAT or a port mapping.
+    """
 
     @property
     def is_data_node(self) -> bool:
@@ -313,22 +342,29 @@ class NodeConfig:
         return self.name or f"node-{self.node}"
 
     def advertised_addresses(self, services: Iterable[str]) -> tuple[tuple[str, str], ...]:
-        """Return each service with the `host:port` at which clients reach it.
+        """Return each service with the `host:port` or URL at which clients reach it.
 
-        A wildcard host is replaced by the host of this node's peer address.
+        The default is its primary address, in which a wildcard host is replaced by the host of the peer address.
         """
-        host, addresses = self.members[self.node].host, {service: self.listen[service] for service in services}
-        return tuple(
-            (service, str(address._replace(host=host) if address.host in WILDCARD_HOSTS else address))
-            for service, address in addresses.items()
-        )
+
+        def default(address: Address) -> str:
+            host = self.members[self.node].host if address.host in WILDCARD_HOSTS else address.host
+            return str(Address(host, address.port))
+
+        return tuple((service, self.advertise.get(service) or default(self.listen[service])) for service in services)
+
+    def hosts(self) -> set[str]:
+        """Return the hosts in `[members]`, `[listen]` and `[advertise]`."""
+        addresses = [*self.members.values(), *(each for name in LISTENERS for each in self.listen.addresses(name))]
+        addresses += [parse_advertised(text)[1] for text in self.advertise.values()]
+        return {address.host for address in addresses}
 
     def client_listeners(self) -> dict[str, Address]:
-        """Return the address of each listener of the enabled services."""
+        """Return the primary address of each listener of the enabled services."""
         return {name: self.listen[name] for name in listeners_of(self.services)}
 
     def listeners(self) -> dict[str, Address]:
-        """Return the addresses of the peer listener, the admin listener and each enabled service."""
+        """Return the primary addresses of the peer listener, the admin listener and each enabled service."""
         return {"peer": self.listen.peer, "admin": self.listen.admin, **self.client_listeners()}
 
     def tls_for(self, listener: str) -> TlsConfig | None:
@@ -351,11 +387,10 @@ def check_exposed_listeners(config: NodeConfig, source: str) -> None:
 
 def listener_exposure(config: NodeConfig, listener: str) -> str | None:
     """Return the error message for a listener that other machines could use without protection, or None."""
-    address = config.listen[listener]
-    if is_loopback(address.host) or listener in config.insecure:
+    if config.listen.is_loopback_only(listener) or listener in config.insecure:
         return None
     problem = exposure_problem(listener, config.tls_for(listener), config.admin)
-    return problem and f'listen.{listener} = "{address}": {problem}'
+    return problem and f"listen.{listener} = {toml_value(listen_value(config.listen.addresses(listener)))}: {problem}"
 
 
 def enable_problem(config: NodeConfig, service: str) -> str | None:
@@ -365,7 +400,7 @@ def enable_problem(config: NodeConfig, service: str) -> str | None:
     missing = config.service_configs[service].missing_settings()
     problems = "; ".join(f"{service}.{key} is not set: {hint}" for key, hint in missing.items())
     names = listeners_of([service])
-    conflicts = _listener_conflicts({name: config.listen[name] for name in names})
+    conflicts = _listener_conflicts({name: config.listen.addresses(name) for name in names})
     return (
         problems
         or "; ".join(f'{key} = "{value}": {problem}' for key, value, problem in conflicts)
@@ -387,7 +422,7 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
             continue
         tls = config.tls_for(name)
         needs_tls = tls is not None and name not in config.insecure
-        applies = {"loopback": is_loopback(address.host), "tls": needs_tls}
+        applies = {"loopback": config.listen.is_loopback_only(name), "tls": needs_tls}
         if name == "admin":
             applies["login"] = config.admin.has_tokens or (tls is not None and tls.ca is not None)
         elif name == "peer":
@@ -490,6 +525,11 @@ def _parse_override(dotted_key: str, text: str) -> object:
         members = {node: address for node, equals, address in entries if equals}
         return members if len(members) == len(entries) else text
     section, *names = dotted_key.split(".")
+    if section == "listen":
+        with suppress(tomllib.TOMLDecodeError):  # An IPv6 address starts with a bracket too, but is not valid TOML.
+            if text.startswith("["):
+                return tomllib.loads(f"value = {text}")["value"]
+        return [item.strip() for item in text.split(",")] if "," in text else text
     declared: Any = SERVICES[section].config_type if section in SERVICES else get_type_hints(NodeConfig).get(section)
     for name in names:
         declared = get_type_hints(declared).get(name) if is_dataclass(declared) else None
@@ -508,6 +548,12 @@ def _parse_override(dotted_key: str, text: str) -> object:
 
 def _copy_tree(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {name: _copy_tree(value) if isinstance(value, Mapping) else value for name, value in settings.items()}
+
+
+def listen_value(addresses: Iterable[Address]) -> str | list[str]:
+    """Return the value of a key in `[listen]`, which is a list only if the listener has several addresses."""
+    texts = [str(address) for address in addresses]
+    return texts[0] if len(texts) == 1 else texts
 
 
 def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
@@ -532,11 +578,14 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
         "",
         "[listen]",
         *(
-            f'{name} = "{config.listen[name]}"'
+            f"{name} = {toml_value(listen_value(config.listen.addresses(name)))}"
             for name in LISTENERS
-            if name in (*listeners, *config.listeners()) or config.listen[name] != ListenConfig(NO_ADDRESS)[name]
+            if name in (*listeners, *config.listeners())
+            or config.listen.addresses(name) != ListenConfig(NO_ADDRESS).addresses(name)
         ),
     ]
+    if config.advertise:
+        lines += ["", "[advertise]", *(f"{name} = {toml_value(text)}" for name, text in config.advertise.items())]
     sections = {name: getattr(config, name) for name in _NODE_SECTIONS} | dict(config.service_configs)
     for name, section in sections.items():
         lines += render_section(name, section, type(section)())
@@ -569,10 +618,12 @@ _SECTION_TYPES: Mapping[str, type] = MappingProxyType(
 _KNOWN_KEYS = (
     *(key.name for key in keys_of(NodeConfig) if key.name not in _SECTION_TYPES),
     *(f"listen.{name}" for name in LISTENERS),
+    "advertise",
+    *(f"advertise.{name}" for name in SERVICES),
     *(f"{section}.{key.name}" for section, section_type in _SECTION_TYPES.items() for key in keys_of(section_type)),
     *_SECTION_TYPES,
 )
-SETTING_KEYS = tuple(key for key in _KNOWN_KEYS if key != "listen" and key not in _SECTION_TYPES)
+SETTING_KEYS = tuple(key for key in _KNOWN_KEYS if key not in ("listen", "advertise", *_SECTION_TYPES))
 """The dotted key of every setting. `members` counts as one setting."""
 
 
@@ -590,6 +641,7 @@ class _NodeConfigReader(SettingsReader):
         services = values["services"] = self._read_services() or ()
         values["protocol"] = self._read_protocol(services or tuple(SERVICES), 0 if join else len(members))
         values["listen"] = self._read_listen(members.get(node) if node is not None else None, services)
+        values["advertise"] = self._read_advertise()
         values |= {name: self.read_fields(name, section_type) for name, section_type in _NODE_SECTIONS.items()}
         values["backup"] = self._resolve_backup(values["backup"] or BackupConfig())
         values["service_configs"] = self._read_service_configs(services, values["limits"])
@@ -624,7 +676,7 @@ class _NodeConfigReader(SettingsReader):
     def _report_unknown_key(self, name: str) -> None:
         # A valid key is often placed in the wrong section, so also compare the names without their sections.
         bare_name = name.rpartition(".")[2]
-        by_bare_name = {key.rpartition(".")[2]: key for key in _KNOWN_KEYS}
+        by_bare_name = {key.rpartition(".")[2]: key for key in _KNOWN_KEYS if not key.startswith("advertise.")}
         suggestions = difflib.get_close_matches(name, _KNOWN_KEYS, 1, 0.8)
         suggestions = suggestions or [
             by_bare_name[match] for match in difflib.get_close_matches(bare_name, by_bare_name, 1, 0.75)
@@ -769,14 +821,35 @@ class _NodeConfigReader(SettingsReader):
         defaults = ListenConfig(member_address or Address("127.0.0.1", 3181))
         addresses = {}
         for name in LISTENERS:
-            address = self._read_address(f"listen.{name}", section[name]) if name in section else defaults[name]
-            if address is None:
+            addresses[name] = self._read_addresses(name, section[name]) if name in section else (defaults[name],)
+            if not addresses[name]:
                 return None
-            addresses[name] = address
         in_use = {name: addresses[name] for name in ("peer", "admin", *listeners_of(services))}
         for conflict in _listener_conflicts(in_use):
             self.report_invalid(*conflict)
-        return ListenConfig(addresses.pop("peer"), addresses.pop("admin"), addresses)
+        primary = {name: each[0] for name, each in addresses.items()}
+        secondary = {name: each[1:] for name, each in addresses.items() if each[1:]}
+        return ListenConfig(primary.pop("peer"), primary.pop("admin"), primary, secondary)
+
+    def _read_addresses(self, listener: str, value: object) -> tuple[Address, ...]:
+        """Return the valid addresses of a listener, with the loopback addresses last."""
+        items = value if isinstance(value, list) and value else [value]
+        addresses = [address for item in items if (address := self._read_address(f"listen.{listener}", item))]
+        return tuple(sorted(addresses, key=lambda address: is_loopback(address.host)))
+
+    def _read_advertise(self) -> Mapping[str, str]:
+        section, advertised = self.read_section("advertise") or {}, {}
+        for name, spec in SERVICES.items():
+            if (value := section.get(name, "")) == "":
+                continue
+            with suppress(ValueError):
+                prefix, address = parse_advertised(str(value))
+                if (spec.advertises_urls or not prefix) and not unreachable_reason(address):
+                    advertised[name] = f"{prefix}{address}"
+                    continue
+            url = ", or its http:// or https:// URL without a path" if spec.advertises_urls else ""
+            self.report_invalid(f"advertise.{name}", value, f'must be one "host:port" that clients can connect to{url}')
+        return MappingProxyType(advertised)
 
     def _read_service_configs(
         self, enabled: Collection[str], limits: LimitsConfig | None
@@ -869,14 +942,9 @@ def parse_services(names: object) -> tuple[str, ...]:
     return tuple(name for name in SERVICES if name in names)
 
 
-def _listener_conflicts(addresses: Mapping[str, Address]) -> Iterator[tuple[str, str, str]]:
+def _listener_conflicts(addresses: Mapping[str, Iterable[Address]]) -> Iterator[tuple[str, str, str]]:
     """Yield the key, value and problem of each listener that would bind the same port as an earlier one."""
-    for (other, other_address), (name, address) in itertools.combinations(addresses.items(), 2):
-        if _addresses_conflict(address, other_address):
+    named = [(name, address) for name, each in addresses.items() for address in each]
+    for (other, other_address), (name, address) in itertools.combinations(named, 2):
+        if addresses_conflict(address, other_address):
             yield f"listen.{name}", str(address), f"conflicts with listen.{other} ({other_address})"
-
-
-def _addresses_conflict(first: Address, second: Address) -> bool:
-    """Return whether two listeners on one machine would bind the same port."""
-    same_host = first.host == second.host or first.host in WILDCARD_HOSTS or second.host in WILDCARD_HOSTS
-    return first.port == second.port and same_host

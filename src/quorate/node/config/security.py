@@ -21,10 +21,9 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
-from quorate.common.security.ip_addresses import parse_ip
 from quorate.node.config.reader import SettingsReader
 from quorate.services.registry import CLIENT_LISTENERS, SERVICES
-from quorate.services.settings import path_setting
+from quorate.services.settings import host_names_setting, path_setting
 
 LISTENERS: Final = ("peer", "admin", *CLIENT_LISTENERS)
 """The listener names, which are the keys of `[listen]`."""
@@ -74,7 +73,7 @@ class AdminConfig:
     """The path of a file of bearer tokens for observers, who may read the status, metrics and key names, but no values.
     It has the same format as `operator_token_file`.
     """
-    allowed_hosts: tuple[str, ...] = field(default=(), metadata={"expected": "a list of host names, without ports"})
+    allowed_hosts: tuple[str, ...] = host_names_setting()
     """Additional host names, without ports, by which the admin API is reached. To prevent DNS rebinding, operator and
     console requests are rejected unless their `Host` header is an IP address, `localhost`, a host in the node's
     configuration or certificate, or one of these names.
@@ -147,14 +146,6 @@ def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
         reader.report_invalid("insecure", value, f"must be true, false, or a list of {', '.join(LISTENERS)}")
         return ()
     return tuple(name for name in LISTENERS if name in value)
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether `host` is reachable only from this machine."""
-    try:
-        return parse_ip(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
 
 
 def exposure_problem(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from quorate.node.config.address import NO_ADDRESS, Address
@@ -13,10 +13,14 @@ from quorate.services.registry import CLIENT_LISTENERS
 _IN_USE: Final = "is in use by another program"
 
 
-def listener_problems(listeners: Mapping[str, Address]) -> list[str]:
+def listener_problems(listeners: Mapping[str, Iterable[Address]]) -> list[str]:
     """Return an error message, which names the setting, for each listen address that cannot be bound."""
-    problems = {name: address_problem(address, name) for name, address in listeners.items() if address != NO_ADDRESS}
-    return [f"listen.{name} = {listeners[name]} {problem}" for name, problem in problems.items() if problem]
+    return [
+        f"listen.{name} = {address} {problem}"
+        for name, addresses in listeners.items()
+        for address in addresses
+        if address != NO_ADDRESS and (problem := address_problem(address, name))
+    ]
 
 
 def address_problem(address: Address, listener: str = "") -> str | None:

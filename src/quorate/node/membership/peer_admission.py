@@ -33,7 +33,6 @@ from quorate.net.wire.admin import MemberStatus
 from quorate.node.config.address import NO_ADDRESS, Address, parse_address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import fixed_membership_reason
-from quorate.node.config.security import LISTENERS
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import InvalidChangeError, JoinDataNode, Member
 from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
@@ -387,7 +386,7 @@ class PeerAdmission:
             joining=self.state is JoinState.JOINING,
             is_data_node=config.is_data_node,
             configured_founders=sorted(config.members) if self.state is JoinState.FORMING else (),
-            listeners={name: str(config.listen[name]) for name in LISTENERS},
+            listeners=config.listen.to_text(),
         )
 
     def admit(self, peer: PeerIdentity) -> None:

@@ -13,13 +13,11 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import ipaddress
 from collections.abc import Mapping
 from http import HTTPStatus
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
 
 from quorate.common.security.certificate_identity import IdentityKind
 from quorate.common.security.principal import AuthMethod, Principal
@@ -28,6 +26,7 @@ from quorate.net.http1.messages import (
     Response,
     json_response,
 )
+from quorate.net.http1.rebinding import HostPolicy, normalize_host
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import BrowserSessionSigner
@@ -91,10 +90,8 @@ class Authorizer:
         other machines only if it is listed in `insecure`.
         """
         self._cert_path = tls.cert if tls is not None else None
-        listen = config.listen
-        addresses = (listen.peer, listen.admin, *listen.clients.values(), *config.members.values())
-        hosts = ("localhost", *config.admin.allowed_hosts, *(address.host for address in addresses))
-        self._allowed_hosts = {host.lower() for host in hosts}
+        self._configured_hosts = {normalize_host(host) for host in config.hosts() if host}
+        self._hosts = HostPolicy("admin.allowed_hosts", config.admin.allowed_hosts, self.is_own_host)
         self._cert_hosts = self._read_cert_hosts()
         self._admin_ca = tls.ca if tls is not None else None
         clients_tls = {name: config.tls_for(name) for name in config.listen.clients}
@@ -173,14 +170,10 @@ class Authorizer:
 
         Credentials are ignored.
         """
-        host, origin = request.headers.get("host", ""), request.headers.get("origin")
-        if not self._is_allowed_host(host):
-            problem = f"unknown host name {host!r}: use an IP address, or add the name to admin.allowed_hosts"
+        if problem := self._hosts.host_problem(request):
             return json_response({"problem": problem}, HTTPStatus.MISDIRECTED_REQUEST)
-        if origin is not None and origin.partition("://")[2] != host:
-            return json_response(
-                {"problem": f"cross-origin requests from {origin!r} are not allowed"}, HTTPStatus.FORBIDDEN
-            )
+        if problem := self._hosts.origin_problem(request):
+            return json_response({"problem": problem}, HTTPStatus.FORBIDDEN)
         if request.headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
             # Browsers send no Origin header for an image or a link, either of which could point to /backup.
             return json_response({"problem": "cross-site requests are not allowed"}, HTTPStatus.FORBIDDEN)
@@ -190,16 +183,9 @@ class Authorizer:
             return json_response({"problem": problem}, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
         return None
 
-    def _is_allowed_host(self, authority: str) -> bool:
-        """Return whether `authority`, given as `host[:port]`, is an IP address or a known name of this node."""
-        try:
-            host = urlsplit(f"//{authority}").hostname or ""
-            if host in self._allowed_hosts or host in self._cert_hosts:  # `hostname` is already lowercase
-                return True
-            ipaddress.ip_address(host)
-        except ValueError:
-            return False
-        return True
+    def is_own_host(self, name: str) -> bool:
+        """Return whether this node's configuration or certificate has a host name, which must be in lower case."""
+        return name in self._configured_hosts or name in self._cert_hosts
 
 
 def cookie_name(request: Request) -> str:

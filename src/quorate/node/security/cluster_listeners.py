@@ -16,9 +16,8 @@ from msgspec.structs import replace
 from quorate.common.security.ip_addresses import parse_ip
 from quorate.common.security.outbound_policy import ClusterListener, OutboundPolicy, parse_destination
 from quorate.net.peer.transport import PeerTransport
-from quorate.node.config.address import parse_address
+from quorate.node.config.address import parse_address, parse_advertised
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.security import LISTENERS
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES, listeners_of
@@ -37,7 +36,7 @@ class ClusterListeners:
     ) -> None:
         """`served` returns the services whose clients this node serves."""
         self._config, self._store, self._admission, self._links, self._served = config, store, admission, links, served
-        self.own = {name: str(config.listen[name]) for name in LISTENERS}
+        self.own = config.listen.to_text()
         """This node's addresses by listener. The test server replaces those that have port 0 once they are bound."""
 
     def policy(self) -> OutboundPolicy:
@@ -56,11 +55,18 @@ class ClusterListeners:
             if (stated := self._admission.peer_listeners.get(node)) is not None:
                 listeners += _parse_listeners(stated, names, address, ips)
             elif (member := store.members.get(node) or store.leaving.get(node)) is not None:
-                # The record does not say which of its addresses replace wildcards, so assume that all do.
-                for recorded in (member.address, member.admin, *dict(member.client_addresses).values()):
+                # The record does not say which addresses replace wildcards, so assume that all with its host do.
+                host = member.address.rpartition(":")[0]
+                clients = [each for _, each in member.client_addresses if each.rpartition(":")[0] == host]
+                for recorded in (member.address, member.admin, *clients):
                     with suppress(ValueError):
                         listeners += [_listener(recorded, address, ips), _listener(recorded, address, ips, True)]
             listeners += _parse_listeners({"peer": address}, names, address, ips)
+        members = (*store.members.values(), *store.leaving.values())
+        for name, text in (*config.advertise.items(), *(each for other in members for each in other.client_addresses)):
+            if name in names:
+                with suppress(ValueError):  # The test server has port 0.
+                    listeners.append(_advertised_listener(text))
         return OutboundPolicy(
             tuple(dict.fromkeys(listeners)),
             tuple(map(parse_destination, config.outbound.deny)),
@@ -72,8 +78,16 @@ def _parse_listeners(
     addresses: Mapping[str, str], names: Iterable[str], peer_address: str, ips: tuple[str, ...]
 ) -> Iterator[ClusterListener]:
     for name in sorted(names):
-        with suppress(ValueError):  # The listener is disabled, or is unknown to the member's release.
-            yield _listener(addresses.get(name, ""), peer_address, ips)
+        for address in addresses.get(name, "").split(","):
+            with suppress(ValueError):  # The listener is disabled, or is unknown to the member's release.
+                yield _listener(address, peer_address, ips)
+
+
+@lru_cache(maxsize=256)
+def _advertised_listener(text: str) -> ClusterListener:
+    """Describe the address or URL that a member advertises to clients. Raises `ValueError`."""
+    host, port = parse_advertised(text)[1]
+    return ClusterListener(port, (host.lower(),), is_advertised=True)
 
 
 @lru_cache(maxsize=256)

@@ -21,7 +21,7 @@ from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.net.tls.contexts import EncryptedKeyError, check_handshake, peer_client_context, server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.security import TlsConfig, is_loopback
+from quorate.node.config.security import TlsConfig
 from quorate.services.registry import SERVICES
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
     if listener == "peer":
         return TlsFiles(listener, tls, ClientCertPolicy.NODES, allows_plaintext="peer" in config.insecure, node=node)
     # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is allowed.
-    is_local_admin = listener == "admin" and is_loopback(config.listen.admin.host)
+    is_local_admin = listener == "admin" and config.listen.is_loopback_only("admin")
     return TlsFiles(
         listener,
         tls,

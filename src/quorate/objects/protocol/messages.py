@@ -75,7 +75,7 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     - "unauthorized": The bearer token is missing or invalid, or the certificate is an observer's.
     - "forbidden": The class does not allow callers to read, list or delete its objects.
     - "unsupported": The content type of a POST is not `application/json`.
-    - "misdirected": The node listens only on a loopback address, and the `Host` header names another host.
+    - "misdirected": The name in the `Host` header is unknown, and is not in `objects.allowed_hosts`.
     - "method_not_allowed": The path does not accept this HTTP method.
     """
     name: str

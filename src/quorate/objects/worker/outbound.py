@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 
 from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import AllowList, DestinationRefused, OutboundPolicy
+from quorate.common.security.tls_context import default_context
 from quorate.objects.model.outbound import HEADER_VALUE, MAX_HEADER_BYTES, Secret, decode_headers, host_of
 from quorate.objects.protocol.messages import MAX_RESULT_BYTES, POST_TIMEOUT_S, OutboundRequest
 from quorate.objects.worker.threads import start_thread
@@ -225,8 +226,14 @@ class _ConnectingHandler(urllib.request.HTTPHandler, urllib.request.HTTPSHandler
     """Opens connections with `_connect`. TLS still verifies the name in the URL."""
 
     def __init__(self, connect: Callable[..., socket.socket]) -> None:
-        super().__init__()
+        # Since Python 3.12, `HTTPSHandler.__init__` loads the system's CAs for a context that would not be used.
+        urllib.request.AbstractHTTPHandler.__init__(self)
         self._connect = connect
+
+    def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
+        context = default_context()
+        context.set_alpn_protocols(["http/1.1"])
+        return self.do_open(http.client.HTTPSConnection, req, context=context)
 
     def do_open(self, http_class: Any, req: urllib.request.Request, **options: Any) -> http.client.HTTPResponse:
         def create_connection(*args: Any, **kwargs: Any) -> Any:

@@ -10,7 +10,7 @@ from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.dns_settings import MAX_RECORD_LIMIT, MAX_TTL_S, DnsSettings, parse_recursor
 from quorate.services.consul.uuids import UUID
-from quorate.services.settings import REDACTED, int_setting, secret_setting
+from quorate.services.settings import REDACTED, host_names_setting, int_setting, secret_setting
 
 NODE_NAME = re.compile(r"\w[\w.-]{0,127}", re.ASCII)
 
@@ -37,6 +37,11 @@ class ConsulConfig(ServiceConfig):
     """
     node_timeout_ms: int = int_setting(5_000, 2_000, 600_000)
     """Milliseconds of silence after which a node's `serfHealth` check becomes critical."""
+    allowed_hosts: tuple[str, ...] = host_names_setting()
+    """Additional host names, without ports, by which HTTP clients reach the service, such as that of a reverse proxy.
+    To prevent DNS rebinding, requests for unknown names get status 421.
+    If the list is empty, only the requests to a loopback address in `[listen]` are checked.
+    """
     check_allow_list: tuple[str, ...] = ()
     """The hosts that health checks may connect to: addresses, CIDR networks, names and `*.domain` patterns. An
     empty list allows every host that `[outbound]` allows.

@@ -151,7 +151,9 @@ class ConsulFrontend(ComponentHost):
 
     async def start(self) -> None:
         config = self.backend.config
-        await self.server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
+        await self.server.listener.bind(
+            config.host, config.port, config.credentials, secondary=config.secondary_addresses, start_serving=False
+        )
         await super().start()
 
     async def open(self) -> None:

@@ -22,6 +22,7 @@ from quorate.common.runtime.steps import TURN_WORK, Steps
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.etcd.auth.authenticator import Authenticator
@@ -179,6 +180,8 @@ class EtcdFrontend:
             options.max_txn_ops,
             config.scheduler,
             config.request_metrics,
+            # No address is protected by default, because the gateway refuses every POST from a web page.
+            HostPolicy("etcd.allowed_hosts", options.allowed_hosts, config.is_own_host, addresses=()),
         )
         http_options = HttpOptions(
             max_connections=config.limits.max_connections,
@@ -271,7 +274,10 @@ class EtcdFrontend:
     # --- called by the node --------------------------------------------------------------------
 
     async def start(self) -> None:
-        await self._server.start(self._config.host, self._config.port, self._config.credentials, start_serving=False)
+        config = self._config
+        await self._server.start(
+            config.host, config.port, config.credentials, secondary=config.secondary_addresses, start_serving=False
+        )
 
     async def open(self) -> None:
         await self._server.listener.start_serving()

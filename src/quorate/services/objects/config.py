@@ -10,7 +10,7 @@ from typing import Final
 
 from quorate.common.security.outbound_policy import NETWORK_RULE, AllowList
 from quorate.services.config import ServiceConfig
-from quorate.services.settings import int_setting, path_setting
+from quorate.services.settings import host_names_setting, int_setting, path_setting
 
 _ORIGIN: Final = re.compile(r"\*|[a-z][a-z0-9+.-]*://([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?", re.ASCII | re.IGNORECASE)
 
@@ -42,6 +42,11 @@ class ObjectsConfig(ServiceConfig):
     """The memory budget, in bytes, for the stored results of opaque idempotency keys. One caller may use seven
     eighths of what the others leave free. Beyond that, its requests with new opaque keys are rejected. The results
     count against `limits.quota_bytes`, and may take at most half of it.
+    """
+    allowed_hosts: tuple[str, ...] = host_names_setting()
+    """Additional host names, without ports, by which HTTP clients reach the service, such as that of a reverse proxy.
+    To prevent DNS rebinding, requests for unknown names get status 421.
+    If the list is empty, only the requests to a loopback address in `[listen]` are checked.
     """
     cors_origins: tuple[str, ...] = ()
     """The origins of the web pages that may call objects, such as `https://shop.example.com`, or `*` for all. An empty

@@ -109,7 +109,7 @@ class ZooKeeperFrontend:
                 group,
                 config.cluster,
                 lambda command: self._writes.submit_now([command], [None]),
-                listen_host=config.host,
+                advertises_peer_host=config.host in ("0.0.0.0", "::") and not config.advertised_address,
                 is_reconfig_enabled=settings.reconfig_enabled,
             )
         self._reconfig = ReconfigHandler(self.context, self._publisher, settings.reconfig_enabled)
@@ -122,7 +122,10 @@ class ZooKeeperFrontend:
     # --- lifecycle, called by the node ---------------------------------------------------------------
 
     async def start(self) -> None:
-        await self.listener.bind(self.config.host, self.config.port, self.config.credentials, start_serving=False)
+        config = self.config
+        await self.listener.bind(
+            config.host, config.port, config.credentials, secondary=config.secondary_addresses, start_serving=False
+        )
 
     async def open(self) -> None:
         self.opened_ms = self.group.now_ms()

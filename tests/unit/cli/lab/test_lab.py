@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
@@ -89,10 +90,11 @@ def test_other_origins_are_refused(port: int) -> None:
     assert post(port, "", headers={"origin": f"http://127.0.0.1:{port}"})[0] == 200
     for origin in ("http://example.com", "http://127.0.0.1:1", "null"):
         assert post(port, "", headers={"origin": origin})[0] == 403
-    assert post(port, "", headers={"host": "example.com", "origin": "http://example.com"})[0] == 403
+    assert post(port, "", headers={"host": "example.com", "origin": "http://example.com"})[0] == 421
     assert post(port, "", headers={"content-type": "text/plain"})[0] == 415
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.2", port))
+    if sys.platform == "linux":  # macOS has only one loopback address.
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.2", port))
 
 
 def test_port_in_use_gets_advice(port: int) -> None:

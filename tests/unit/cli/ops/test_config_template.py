@@ -31,6 +31,7 @@ from quorate.cli.ops.config_template import (
     start_command,
 )
 from quorate.cli.run.node import EPILOG
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import (
     NodeConfig,
@@ -39,7 +40,6 @@ from quorate.node.config.config import (
     listener_protections,
     make_config,
 )
-from quorate.node.config.security import is_loopback
 from tests.support.cli.fake_admin_servers import fake_cluster, make_node_status
 from tests.support.paths import ROOT
 
@@ -101,6 +101,13 @@ def test_a_new_node_on_the_same_machine_gets_its_own_ports_and_files() -> None:
     assert new.tls is not None and (new.tls.cert.name, new.tls.key.name) == ("node-3.pem", "node-3.key")
     assert new.audit.file == Path("/etc/q/audit-node-3.log")
     assert config_for_new_node(production_config(), "10.0.0.1:65535").listen.admin.port == 4182
+
+
+def test_a_new_node_keeps_several_addresses_but_not_the_advertised_one() -> None:
+    old = production_config({"listen.etcd": "10.0.0.1:2379,127.0.0.1:2379", "advertise.etcd": "db1.example:2379"})
+    new = config_for_new_node(old, "10.0.0.4:3181")
+    assert new.listen.to_text()["etcd"] == "10.0.0.4:2379,127.0.0.1:2379" and not new.advertise
+    assert config_for_new_node(old, "10.0.0.1:3184").listen.to_text()["etcd"] == "10.0.0.1:2382,127.0.0.1:2382"
 
 
 def test_without_a_template_a_node_on_the_network_requires_certificates() -> None:

@@ -15,10 +15,11 @@ import uvloop
 
 import quorate
 from quorate.client.etcd.client import EtcdClient, NotExecuted
-from quorate.net.tls.contexts import default_context
+from quorate.common.security.tls_context import default_context
+from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
-from tests.support.e2e.cluster import Cluster, PortReservation
+from tests.support.e2e.cluster import Cluster
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run
 from tests.support.fixtures.client_servers import etcd_34, etcd_35

@@ -14,9 +14,10 @@ from typing import Any
 import grpc
 import pytest
 
+from quorate.common.security.tls_context import default_context
 from quorate.net.grpc.api import ServerOptions
 from quorate.net.tls import server as tls_server
-from quorate.net.tls.contexts import EncryptedKeyError, default_context
+from quorate.net.tls.contexts import EncryptedKeyError
 from tests.support.grpc_tls import server_context
 from tests.support.net.certificates import Certificates
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -43,9 +44,16 @@ def test_address_in_use_fails_startup_before_any_data_is_written(
 
 
 def test_address_of_a_disabled_service_is_not_checked(tmp_path: Path, used_address: Address) -> None:
-    assert listener_problems(config(tmp_path, zookeeper=used_address).listeners()) == []
+    node = config(tmp_path, zookeeper=used_address)
+    assert listener_problems({name: node.listen.addresses(name) for name in node.listeners()}) == []
 
 
+def test_every_address_of_a_listener_is_checked(used_address: Address) -> None:
+    [problem] = listener_problems({"etcd": [ANY_PORT, used_address]})
+    assert problem == f"listen.etcd = {used_address} is in use by another program"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="macOS lets a wildcard and a specific address share a port")
 def test_wildcard_address_conflicts_with_a_port_in_use(used_address: Address) -> None:
     assert address_problem(Address("0.0.0.0", used_address.port)) == "is in use by another program"
 

@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 import shutil
+import socket
+import ssl
+import threading
 from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from socketserver import TCPServer
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from cryptography import x509
@@ -12,8 +19,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorate.common.security.ca import CertificateAuthority, _key_usage, _new_builder, load_certificate
+from quorate.net.tls.contexts import check_handshake, peer_client_context, server_context
 from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
+from quorate.objects.worker.outbound import _ConnectingHandler
 from quorate.storage.disk.memory import MemoryDisk
 from tests.support.cli.certs import certs
 from tests.support.e2e.certificates import in_days, with_validity
@@ -118,6 +127,42 @@ def test_superfluous_expired_cas_are_accepted(directory: Path) -> None:
     files, now_s = security.tls["peer"], in_days(0).timestamp()
     days = [round((expiry_s - now_s) / 86_400) for expiry_s in (*files.issuer_expiries_s, *files.ca_expiries_s)]
     assert days == [7, 100, -1, 100]
+
+
+def trust_only_intermediate(directory: Path) -> tuple[Path, Path, Path]:
+    """Make a new intermediate CA the trust anchor, and return the paths of the certificate, its key and that CA."""
+    use_intermediate(directory, 7)
+    cert, ca = directory / "node-0.pem", directory / "ca.pem"
+    chain = cert.read_bytes()
+    cert.write_bytes(chain + ca.read_bytes())
+    ca.write_bytes(x509.load_pem_x509_certificates(chain)[1].public_bytes(PEM))
+    return cert, directory / "node-0.key", ca
+
+
+def test_intermediate_ca_is_a_trust_anchor_that_excludes_its_siblings(directory: Path) -> None:
+    for name in ("ca.pem", "ca.key"):
+        shutil.copy(directory / name, directory / "other")
+    cert, key, ca = trust_only_intermediate(directory)
+    sibling = trust_only_intermediate(directory / "other")[:2]
+    files = load(directory).tls["peer"]
+    assert files.loaded.issuers == [load_certificate(ca)], "the root's expiry does not matter"
+    assert not files.credentials.is_trusted(load_certificate(sibling[0]).public_bytes(serialization.Encoding.DER))
+    check_handshake(server_context(cert, key, ca), peer_client_context(cert, key, ca))
+    for server, client in ((sibling, (cert, key)), ((cert, key), sibling)):
+        with pytest.raises(ssl.SSLError):
+            check_handshake(server_context(*server, ca), peer_client_context(*client, ca))
+
+
+def test_requests_of_objects_trust_an_intermediate_ca(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cert, key, ca = trust_only_intermediate(directory)
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+    with TCPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
+        server.socket = server_context(cert, key).wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        opener = build_opener(_ConnectingHandler(socket.create_connection), ProxyHandler({}))
+        with pytest.raises(HTTPError, match="501") as response:  # The server has no handler, but the handshake worked.
+            opener.open(f"https://127.0.0.1:{server.server_address[1]}")
+        response.value.close()
 
 
 def test_refused_certificate_is_loaded_once_it_becomes_valid(

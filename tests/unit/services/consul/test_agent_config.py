@@ -14,7 +14,13 @@ from click.testing import CliRunner
 
 from quorate.cli.main import main
 from quorate.services.consul.client_agent.config import AgentConfig, AgentConfigError, load_config
-from quorate.services.consul.client_agent.settings import AclSettings, AgentSettings, DnsConfig, TokenSettings
+from quorate.services.consul.client_agent.settings import (
+    FIXED_SETTINGS,
+    AclSettings,
+    AgentSettings,
+    DnsConfig,
+    TokenSettings,
+)
 from tests.support.paths import ROOT
 
 HCL = """
@@ -76,7 +82,7 @@ def test_files_are_merged_in_alphabetical_order(tmp_path: Path) -> None:
         "c.hcl.bak": "not read",
     }
     config = load(tmp_path, files, join=())
-    assert config.settings.listeners() == {"http": ("127.0.0.1", 2)}
+    assert config.settings.listeners() == {"http": [("127.0.0.1", 2)]}
     assert (config.servers, config.settings.node_meta) == (["q0", "q1:9"], {"zone": "x", "rack": "7"})
 
 
@@ -142,6 +148,56 @@ def test_command_checks_its_options(arguments: str, code: int, text: str) -> Non
     assert result.exit_code == code and text in result.output
 
 
+def test_check_reports_every_problem_once(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text("{")
+    (tmp_path / "b.hcl").write_text("""
+      node_id = "x" log_level = "loud" recursors = ["one", "10.0.0.1", "two"] primary_datacenter = "other"
+      ports { http = "x" dns = 70000 htps = 1 } dns_config { node_ttl = "x" a_record_limit = -1 }
+      connect { enabled = true ca_provider = "vault" } disable_update_check = false
+      ca_file = "missing-ca" cert_file = "missing-cert" encrypt = "KEY" server = false
+      service { name = "web" port = "x" weights { passing = 0 } check { ttl = 1 status = "x" } check { tcp = "a:1" } }
+    """)
+    (tmp_path / "c.hcl").write_text("""
+      services = [{ name = "web" }, { port = 1 }] log_level = "loud"
+      check { id = "x" args = ["true"] interval = "1s" service_id = "absent" }
+    """)
+    expected = [
+        *("a.json: ", "b.hcl: node_id", "b.hcl: log_level", "recursors[0]", "recursors[2]", "primary_datacenter"),
+        *("ports.http", "ports.dns", "ports.htps", "dns_config.node_ttl", "dns_config.a_record_limit"),
+        *("connect.enabled", "connect.ca_provider", "disable_update_check", "missing-ca", "missing-cert"),
+        *("services[0].port", "weights.passing", "checks[0].ttl", "checks[0].status", "checks[1]: Invalid check"),
+        *("also used in", "Missing service name", "c.hcl: log_level", "runs a script", "'absent'"),
+        *("node_name", "--join"),
+    ]
+    result = CliRunner().invoke(main, ["agent", "--check", "--config-dir", str(tmp_path), "--node", "a/b"])
+    assert result.exit_code == 78 and f"has {len(expected)} problems" in result.output, result.output
+    assert [text for text in (*expected, "encrypt has no", "server = false") if text not in result.output] == []
+
+
+def test_syntax_error_causes_no_errors_in_other_files(tmp_path: Path) -> None:
+    files = {
+        "a.hcl": 'retry_join = ["q0"] enable_local_script_checks = true service { name = "web"',
+        "b.hcl": 'check { id = "x" args = ["true"] interval = "1s" service_id = "web" }',
+    }
+    with pytest.raises(AgentConfigError, match=r"^\S+a\.hcl: .*$"):
+        load(tmp_path, files, join=())
+
+
+def test_check_lists_the_settings_that_ask_for_what_the_agent_does(tmp_path: Path) -> None:
+    (tmp_path / "a.hcl").write_text("""
+      translate_wan_addrs = false log_rotate_bytes = "0" watches = [] auto_encrypt = [{ tls = false }]
+      advertise_addr_wan = "10.0.0.5" tls { defaults { tls_min_version = "TLSv1_2" } }
+    """)
+    options = ["--join", "q0", "--advertise", "10.0.0.5", "--config-dir", str(tmp_path)]
+    result = CliRunner().invoke(main, ["agent", "--check", *options])
+    assert result.exit_code == 0 and result.output.count("does anyway") == 6, result.output
+
+
+def test_every_fixed_setting_is_documented() -> None:
+    page = (ROOT / "docs/reference/consul-agent.md").read_text()
+    assert [name for name in FIXED_SETTINGS if f"`{name}`" not in page and not name.startswith("tls.")] == []
+
+
 @pytest.mark.parametrize("block", [AgentSettings, AclSettings, TokenSettings, DnsConfig])
 def test_every_setting_is_documented(block: type[msgspec.Struct]) -> None:
     page = (ROOT / "docs/reference/consul-agent.md").read_text()
@@ -191,8 +247,8 @@ def test_agent_on_the_host_of_a_server_avoids_a_loopback_address(
     assert load(tmp_path, {"a.hcl": text}, join).find_address() == address
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="GetInterfaceIP is supported only on Linux")
 def test_address_can_come_from_an_interface(tmp_path: Path) -> None:
-    assert load(tmp_path, {"a.hcl": r'bind_addr = "{{ GetInterfaceIP \"lo\" }}"'}).find_address() == "127.0.0.1"
+    text = r'bind_addr = "{{ GetInterfaceIP \"NAME\" }}"'.replace("NAME", "lo" if sys.platform == "linux" else "lo0")
+    assert load(tmp_path, {"a.hcl": text}).find_address() == "127.0.0.1"
     with pytest.raises(OSError, match="address of missing0"):
         load(tmp_path, {"a.hcl": 'bind_addr = "{{ GetInterfaceIP `missing0` }}"'}).find_address()

@@ -13,7 +13,7 @@ from quorate.common.security.certificate_identity import CertificateIdentity
 from quorate.common.security.principal import AuthMethod, Principal
 from quorate.net.http1.messages import Request, Response
 from quorate.services.consul.acl.access_control import AccessControl
-from quorate.services.consul.api.routes import ROUTES
+from quorate.services.consul.api.routes import ROUTES, Router
 from tests.support.consul.acl_helpers import ROOT, ROOT_SECRET, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
 
@@ -261,6 +261,7 @@ def test_observer_certificate_is_refused_on_every_route(node: Fixture) -> None:
 def test_loopback_listener_refuses_foreign_host_names(node: Fixture, monkeypatch: pytest.MonkeyPatch) -> None:
     backend = node.cluster.frontend(0).backend
     monkeypatch.setattr(backend, "config", dataclasses.replace(backend.config, host="127.0.0.1"))
+    monkeypatch.setattr(node.cluster.frontend(0).router, "_hosts", Router(backend)._hosts)
     for host, status in (("localhost:8500", 200), ("attacker.example:8500", 421)):
         assert node.cluster.get("/v1/kv/classified", headers=ROOT | {"host": host}).status == status
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from quorate.common.runtime.deadlines import DeadlineQueue
@@ -147,6 +147,7 @@ class GrpcServer:
         port: int,
         credentials: TlsCredentials | ssl.SSLContext | None = None,
         *,
+        secondary: Sequence[tuple[str, int]] = (),
         start_serving: bool = True,
     ) -> None:
         """Listen on `host` and `port`.
@@ -155,6 +156,7 @@ class GrpcServer:
             host: The address to bind to.
             port: The port to bind to, or 0 for any free port.
             credentials: The TLS configuration. If None, the server uses plaintext HTTP/2 with prior knowledge.
+            secondary: Further addresses to bind to.
             start_serving: If False, connections are refused until `listener.start_serving` is called.
 
         Raises:
@@ -162,7 +164,7 @@ class GrpcServer:
         """
         self._loop = asyncio.get_running_loop()
         self._all_closed = asyncio.Event()
-        await self.listener.bind(host, port, credentials, start_serving=start_serving)
+        await self.listener.bind(host, port, credentials, secondary=secondary, start_serving=start_serving)
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_CHECK_INTERVAL_S, self._check_keepalives)
 
     def _create_protocol(self) -> asyncio.Protocol:

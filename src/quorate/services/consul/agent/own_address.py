@@ -74,8 +74,8 @@ class OwnAddress:
             elif self._address is not None and self._address != host and _is_routable(self._address):
                 return  # The other members' names may not resolve at the moment.
         # The choice must not depend on the order, which name servers rotate.
-        listen_host = self._backend.config.host
-        self._address = min(addresses, key=lambda ip: (not _is_routable(ip), ip != listen_host, ":" in ip, ip))
+        listen_hosts = [listen_host for listen_host, _ in self._backend.config.addresses]
+        self._address = min(addresses, key=lambda ip: (not _is_routable(ip), ip not in listen_hosts, ":" in ip, ip))
 
     async def _source_address(self) -> str | None:
         """Return the local address from which this node reaches a member on another machine, if there is one."""

@@ -26,9 +26,9 @@ from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 import h11
 
 from quorate.common.security.outbound_policy import DestinationRefused
+from quorate.common.security.tls_context import default_context
 from quorate.net.grpc.status import GrpcError
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
-from quorate.net.tls.contexts import default_context
 from quorate.services.consul.agent.http2_probes import Http2Exchange
 from quorate.services.consul.agent.resolver import Resolver
 

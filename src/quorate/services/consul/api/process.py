@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Final
 
-from quorate.net.http1.messages import Response, StreamingResponse, text_response
+from quorate.net.http1.messages import NO_PROXY_BUFFERING, Response, StreamingResponse, text_response
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.operator import as_cluster_operator, require_operator
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
@@ -83,7 +83,7 @@ def monitor(request: Request) -> StreamingResponse:
         require_operator(request, "read a node's log")
 
     request.require_while_open(check)
-    return StreamingResponse(TEXT, _log_chunks(request, level))
+    return StreamingResponse(TEXT, _log_chunks(request, level), (NO_PROXY_BUFFERING,))
 
 
 async def _log_chunks(request: Request, level: int) -> AsyncIterator[bytes]:

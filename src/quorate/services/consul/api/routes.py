@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote
 from quorate.common.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
-from quorate.net.http1.rebinding import foreign_host
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
 from quorate.services.consul.acl.access_control import TokenResolver
 from quorate.services.consul.agent import protocol
@@ -85,12 +85,12 @@ def check_path(http: messages.Request) -> Response | None:
     return None
 
 
-def check_origin(listen_host: str, http: messages.Request) -> None:
+def check_origin(hosts: HostPolicy, http: messages.Request) -> None:
     """Raise `ConsulError` if a request comes from a monitoring client or a web page."""
     if http.principal.is_observer:
         raise ConsulError(403, OBSERVER_DENIED_MESSAGE)
-    if host := foreign_host(listen_host, http):
-        raise ConsulError(421, f"this node listens only on a loopback address, and does not serve the host {host}")
+    if problem := hosts.host_problem(http):
+        raise ConsulError(421, problem)
     # Browsers send a GET or a POST to another site without a CORS preflight.
     is_cross_site = http.headers.get("sec-fetch-site") in ("cross-site", "same-site")
     if is_cross_site or (http.method == "POST" and "origin" in http.headers):
@@ -117,6 +117,9 @@ class Router:
         self._request_type = request_type
         self.request_count = 0
         self._backend = backend
+        self._hosts = HostPolicy(
+            "consul.allowed_hosts", backend.settings.allowed_hosts, backend.config.is_own_host, backend.config.addresses
+        )
         self._queries = backend.component(BlockingQueries)
         self._access_control = backend.component(TokenResolver)
         self._handlers: dict[str, dict[str, Callable[[Request], HandlerResult]]] = {}
@@ -182,7 +185,7 @@ class Router:
 
     def _check(self, request: Request, route_path: str) -> None:
         http = request.http
-        check_origin(self._backend.config.host, http)
+        check_origin(self._hosts, http)
         if http.headers.get("x-consul-namespace") or http.headers.get("x-consul-partition"):
             raise ConsulError(400, "Invalid header: Quorate does not support namespaces and partitions")
         if request.query:

@@ -18,6 +18,7 @@ from quorate.common.runtime.memory import MIN_MEMORY_BYTES, MemoryBudget
 from quorate.common.runtime.scheduler import Scheduler
 from quorate.net.http1.client import ClientResponse
 from quorate.net.http1.messages import Response
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.services.api import FrontendConfig
@@ -162,12 +163,15 @@ class ClientAgent:
             MAX_CONNECTIONS, MAX_BODY_BYTES, KEEP_ALIVE_S, response_timeout_s=None, allow_half_close=False
         )
         await self._host.start()
-        for name, (host, port) in facilities.extra_addresses.items():
+        for name, addresses in facilities.extra_addresses.items():
             if name != "dns":
-                server = HttpServer(partial(router.handle, host), options, facilities.scheduler, facilities.memory)
+                hosts = HostPolicy("allowed_hosts", self.config.settings.allowed_hosts, addresses=addresses)
+                server = HttpServer(partial(router.handle, hosts), options, facilities.scheduler, facilities.memory)
                 listeners.append(server)
-                await server.listener.bind(host, port, self._https_credentials if name == "https" else None)
-            _log.info("serving %s on %s:%d", name.upper(), host, port)
+                credentials = self._https_credentials if name == "https" else None
+                await server.listener.bind(*addresses[0], credentials, secondary=addresses[1:])
+            for host, port in addresses:
+                _log.info("serving %s on %s:%d", name.upper(), host, port)
         await self._host.open()
         while not self._should_leave.done():
             self._host.tick(self._backend.group.now_ms())

@@ -5,22 +5,26 @@ Loading checks everything and changes nothing, so a reload with an invalid file 
 
 from __future__ import annotations
 
-import fcntl
+import json
 import socket
 import ssl
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+from itertools import chain, combinations
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
-from quorate.common.security.ip_addresses import parse_ip
-from quorate.net.tls.contexts import default_context, load_certificate, server_context
+from quorate.common.platforms import IS_POSIX
+from quorate.common.security.ip_addresses import addresses_conflict, parse_ip
+from quorate.common.security.tls_context import default_context
+from quorate.net.tls.contexts import load_certificate, server_context
 from quorate.services.consul.client_agent import config_syntax
-from quorate.services.consul.client_agent.config_syntax import Members
+from quorate.services.consul.client_agent.config_syntax import Decoded, Location, Members, UnknownSetting
 from quorate.services.consul.client_agent.local_state import Registration
 from quorate.services.consul.client_agent.servers import parse_address
 from quorate.services.consul.client_agent.settings import (
@@ -29,6 +33,7 @@ from quorate.services.consul.client_agent.settings import (
     FIXED_SETTINGS,
     GOSSIP_SETTING,
     INTERFACE_ADDRESS,
+    SERVER_SETTINGS,
     AgentSettings,
     CheckSettings,
 )
@@ -37,19 +42,31 @@ from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog import check_reserved_ids
 from quorate.services.consul.store.catalog_rows import Check
 
+if IS_POSIX:
+    import fcntl
+
 _SUFFIXES: Final = (".hcl", ".json")
 _GOSSIP_PORT_SUFFIX: Final = ":8301"
 _DOCUMENTATION_HOST: Final = "192.0.2.1"
 """No network has this address (RFC 5737), so it selects the default route."""
-_SIOCGIFADDR: Final = 0x8915
+_SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
+"""The second value is that of macOS, whose `struct ifreq` has the address at the same offset."""
 _RESTART_SETTINGS: Final = (
     *("node_name", "node_id", "datacenter", "data_dir", "advertise_addr", "bind_addr"),
-    *("client_addr", "addresses", "ports", "log_json"),
+    *("client_addr", "addresses", "ports", "allowed_hosts", "log_json"),
 )
 
 
 class AgentConfigError(Exception):
-    """The configuration is invalid. The message names the file, if one file is at fault."""
+    """The configuration is invalid. The message has a line for each problem, which names the file if one is at fault.
+
+    `warnings` and `notes` describe the accepted settings, as in `AgentConfig`.
+    """
+
+    def __init__(self, *problems: str, warnings: Sequence[str] = (), notes: Sequence[str] = ()) -> None:
+        heading = [f"the configuration has {len(problems)} problems:"] if len(problems) > 1 else []
+        super().__init__("\n  ".join([*heading, *problems]).encode(errors="backslashreplace").decode())
+        self.warnings, self.notes = warnings, notes
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,12 +81,15 @@ class AgentConfig:
     """The context for connections to the servers."""
     https_tls: ssl.SSLContext | None = None
     warnings: Sequence[str] = ()
+    """A line for each setting that has no effect."""
+    notes: Sequence[str] = ()
+    """A line for each setting whose value asks for what the agent does anyway."""
 
     def check_reloadable(self, new: AgentConfig) -> None:
         """Raise `AgentConfigError` if `new` changes a setting that takes effect only at startup."""
-        for name in _RESTART_SETTINGS:
-            if getattr(new.settings, name) != getattr(self.settings, name):
-                raise AgentConfigError(f"a change of {name} needs a restart")
+        changed = [name for name in _RESTART_SETTINGS if getattr(new.settings, name) != getattr(self.settings, name)]
+        if changed:
+            raise AgentConfigError(*(f"a change of {name} needs a restart" for name in changed))
 
     def find_address(self) -> str:
         """Return the node's address: the configured one, or that from which this host reaches the servers."""
@@ -91,7 +111,7 @@ class AgentConfig:
 
 
 def load_config(paths: Sequence[Path], join: Sequence[str], defaults: Members, options: Members) -> AgentConfig:
-    """Read and check a configuration. Raises `AgentConfigError`.
+    """Read and check a configuration. Raises `AgentConfigError` with all of its problems.
 
     Args:
         paths: Files, and directories whose .hcl and .json files are read in alphabetical order.
@@ -99,28 +119,32 @@ def load_config(paths: Sequence[Path], join: Sequence[str], defaults: Members, o
         defaults: The settings that the files override. They must include `node_name`.
         options: The settings that override the files.
     """
-    documents, by_file, warnings = [defaults], dict[str, AgentSettings](), list[str]()
-    for file in dict.fromkeys(_find_files(paths)):
-        with _blame(f"{file}: "):
-            documents.append(config_syntax.parse(file.read_text("utf-8-sig"), is_json=file.suffix == ".json"))
-            by_file[str(file)] = config_syntax.decode(documents[-1:], AgentSettings, partial(_ignore, file, warnings))
-    with _blame(""):
-        settings = config_syntax.decode([*documents, options], AgentSettings, lambda name, value: True)
-        _check_combination(settings)
-        gossip_peers = [peer.removesuffix(_GOSSIP_PORT_SUFFIX) for peer in (*settings.retry_join, *settings.start_join)]
-        if join and gossip_peers:
-            warnings.append("retry_join and start_join have no effect, because --join names the servers")
-        if not (servers := join or gossip_peers):
-            raise ValueError("no server is known; pass --join HOST[:PORT] with the address of a server's Consul API")
-    with _blame("--join: " if join else "retry_join: "):
-        for server in servers:
-            parse_address(server)
-    registrations = _collect_registrations(settings, by_file)
-    return AgentConfig(settings, servers, registrations, _server_tls(settings), _https_tls(settings), warnings)
+    findings = _Findings()
+    documents = _read_files(paths, findings)
+    merged = Decoded([defaults, *documents.values(), options], AgentSettings)
+    settings = merged.struct
+    by_file = {file: Decoded([document], AgentSettings) for file, document in documents.items()}
+    fixed = {**FIXED_SETTINGS, "advertise_addr_wan": settings.advertise_addr or settings.bind_addr}
+    for file, content in by_file.items():
+        findings.problems += [f"{file}: {invalid}" for invalid in content.invalid]
+        for setting in content.unknown:
+            _check_unknown(setting, file, fixed, findings)
+    # The remaining invalid values come from the command line, or exceed a limit only when the files are merged.
+    reported = {(each.location[:1], each.reason) for content in by_file.values() for each in content.invalid}
+    findings.problems += [str(each) for each in merged.invalid if (each.location[:1], each.reason) not in reported]
+    findings.unusable_texts += [str(step) for each in merged.invalid for step in each.location]
+    _check_combination(settings, findings)
+    servers = _find_servers(settings, join, findings)
+    registrations = _collect_registrations(settings, by_file, findings)
+    server_tls, https_tls = _server_tls(settings, findings), _https_tls(settings, findings)
+    warnings, notes = [*dict.fromkeys(findings.warnings)], [*dict.fromkeys(findings.notes)]
+    if findings.problems:
+        raise AgentConfigError(*dict.fromkeys(findings.problems), warnings=warnings, notes=notes)
+    return AgentConfig(settings, servers, registrations, server_tls, https_tls, warnings, notes)
 
 
 def _interface_address(name: str) -> str:
-    """Return the IPv4 address of a network interface on Linux. See `struct ifreq` in netdevice(7)."""
+    """Return the IPv4 address of a network interface. See `struct ifreq` in netdevice(7)."""
     try:
         with socket.socket(type=socket.SOCK_DGRAM) as probe:
             return socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(64, b"\0"))[20:24])
@@ -138,101 +162,187 @@ def _source_address(server: str) -> str:
     return ""
 
 
-@contextmanager
-def _blame(prefix: str) -> Iterator[None]:
-    try:
-        yield
-    except (ValueError, OSError, ConsulError) as error:
-        raise AgentConfigError(f"{prefix}{getattr(error, 'strerror', None) or error}") from None
+class _Findings:
+    """Collects the messages about a configuration, so that the operator can correct everything at once."""
+
+    def __init__(self) -> None:
+        self.problems: list[str] = []
+        self.warnings: list[str] = []
+        self.notes: list[str] = []
+        self.unusable_texts: list[str] = []
+        """The contents of files with syntax errors, and the names of invalid settings and services."""
+
+    @contextmanager
+    def catch(self, source: object) -> Iterator[None]:
+        """Record an error in the block as a problem of `source`, and continue after the block."""
+        try:
+            yield
+        except (ValueError, OSError, ConsulError) as error:
+            self.problems.append(f"{source}: {getattr(error, 'strerror', None) or error}")
+
+    def add_dependent(self, problem: str, *names: str) -> None:
+        """Record a problem, unless it may exist only because an earlier problem has hidden one of `names`."""
+        if not any(name in text for name in names for text in self.unusable_texts):
+            self.problems.append(problem)
 
 
-def _find_files(paths: Sequence[Path]) -> Iterator[Path]:
+def _read_files(paths: Sequence[Path], findings: _Findings) -> dict[str, Members]:
+    files: list[Path] = []
     for path in paths:
-        with _blame(f"{path}: "):
+        with findings.catch(path):
             if path.is_dir():
-                yield from sorted(file for file in path.iterdir() if file.suffix in _SUFFIXES and not file.is_dir())
+                files += sorted(file for file in path.iterdir() if file.suffix in _SUFFIXES and not file.is_dir())
             else:
-                yield path
+                files.append(path)
+    documents = {}
+    for file in dict.fromkeys(files):
+        text = ""
+        with findings.catch(file):
+            text = file.read_text("utf-8-sig")
+            documents[str(file)] = config_syntax.parse(text, is_json=file.suffix == ".json")
+        if str(file) not in documents:
+            findings.unusable_texts.append(text)
+    return documents
 
 
-def _ignore(file: Path, warnings: list[str], name: str, value: Any) -> bool:
+def _check_unknown(setting: UnknownSetting, file: str, fixed: Mapping[str, Any], findings: _Findings) -> None:
+    """Record a warning, a note or a problem for a setting that the agent does not implement."""
+    name, value = setting.name.lower(), setting.value
+    blocks = value if isinstance(value, list) else [value]
+    has_members = any(blocks) and all(isinstance(block, tuple) for block in blocks)
+    is_default_tenant = name.rpartition(".")[2] in ("namespace", "partition") and value in ("", "default")
     if GOSSIP_SETTING.fullmatch(name):
-        warnings.append(f"{file}: {name} has no effect, because Quorate does not use gossip")
-        return True
-    if name == "performance" and isinstance(value, tuple) and dict(value).keys() <= {"raft_multiplier"}:
-        warnings.append(f"{file}: performance.raft_multiplier has no effect on a client agent")
-        return True
-    if value == FIXED_SETTINGS.get(name):
-        return True
-    if name.rpartition(".")[2] in ("namespace", "partition") and value in ("", "default"):
-        return True
-    if name in ADVICE:
-        raise ValueError(f"the setting {name} is not supported: {ADVICE[name]}")
-    return False
+        findings.warnings.append(f"{file}: {name} has no effect, because Quorate does not use gossip")
+    elif name in SERVER_SETTINGS:
+        findings.warnings.append(f"{file}: {name} has no effect on a client agent")
+    elif is_default_tenant or (name in fixed and _is_same_value(value, fixed[name])):
+        findings.notes.append(f"{file}: {name} = {json.dumps(value)} asks for what the agent does anyway")
+    elif has_members and any(known.startswith(f"{name}.") for known in (*fixed, *SERVER_SETTINGS)):
+        for key, member in (pair for block in blocks for pair in block if pair[1] is not None):
+            _check_unknown(UnknownSetting(f"{name}.{key}", member, ""), file, fixed, findings)
+    elif advice := ADVICE.get(name) or ADVICE.get(name.partition(".")[0]):
+        findings.problems.append(f"{file}: the setting {name} is not supported: {advice}")
+    elif fixed.get(name, "") not in ("", ()):
+        findings.problems.append(f"{file}: the setting {name} is not supported, unless it is {json.dumps(fixed[name])}")
+    else:
+        is_typo = setting.similar_field and name not in fixed
+        advice = f"did you mean {setting.similar_field}?" if is_typo else "see docs/reference/consul-agent.md"
+        findings.problems.append(f"{file}: the setting {setting.name} is unknown or not supported; {advice}")
 
 
-def _check_combination(settings: AgentSettings) -> None:
+def _is_same_value(value: Any, expected: object) -> bool:
+    """Compare with the conversions that apply to other settings, such as from "false" to false."""
+    try:
+        return msgspec.convert(value, type(expected), strict=False) == expected
+    except (msgspec.ValidationError, UnicodeError):
+        return False
+
+
+def _check_combination(settings: AgentSettings, findings: _Findings) -> None:
     if not settings.node_name:
-        raise ValueError("node_name must not be empty")
-    if len(set(listeners := settings.listeners().values())) < len(listeners):
-        raise ValueError("HTTP, HTTPS and DNS each need their own port")
+        findings.add_dependent("node_name must not be empty", "node_name")
+    if any(addresses_conflict(*pair) for pair in combinations(chain(*settings.listeners().values()), 2)):
+        findings.add_dependent(
+            "HTTP, HTTPS and DNS each need their own port, and the addresses of each must not overlap",
+            "ports",
+            "addresses",
+        )
     if settings.primary_datacenter not in ("", settings.datacenter):
-        raise ValueError("primary_datacenter must equal datacenter, because Quorate does not support federation")
+        problem = "primary_datacenter must equal datacenter, because Quorate does not support federation"
+        findings.add_dependent(problem, "datacenter")
 
 
-def _collect_registrations(settings: AgentSettings, by_file: dict[str, AgentSettings]) -> list[Registration]:
-    found: dict[bytes, Registration] = {}
-    for file, content in by_file.items():
-        with _blame(f"{file}: "):
-            for registration in _registrations_of(content, settings.node_name, file):
-                if (other := found.setdefault(registration.key, registration)) is not registration:
-                    raise ValueError(f"the ID {other.row.id!r} is also used in {other.file}; give each its own id")
-    for row, _, file in found.values():
-        with _blame(f"{file}: "):
-            if failure := check_reserved_ids("", (row,)) if isinstance(row, Check) else check_reserved_ids(row.id, ()):
-                raise ValueError(failure.message)
-            if isinstance(row, Check) and row.service_id and rows.service_key(row.node, row.service_id) not in found:
-                raise ValueError(
-                    f"the check {row.id!r} belongs to the service {row.service_id!r}, which no file defines"
-                )
-            if isinstance(row, Check) and row.type == "script" and not settings.enable_local_script_checks:
-                raise ValueError(
-                    f"the check {row.id!r} runs a script; set enable_local_script_checks = true to allow it"
-                )
-    return sorted(found.values(), key=lambda registration: isinstance(registration.row, Check))
+def _find_servers(settings: AgentSettings, join: Sequence[str], findings: _Findings) -> Sequence[str]:
+    gossip_peers = [peer.removesuffix(_GOSSIP_PORT_SUFFIX) for peer in (*settings.retry_join, *settings.start_join)]
+    if join and gossip_peers:
+        findings.warnings.append("retry_join and start_join have no effect, because --join names the servers")
+    if not (servers := join or gossip_peers):
+        problem = "no server is known; pass --join HOST[:PORT] with the address of a server's Consul API"
+        findings.add_dependent(problem, "retry_join", "start_join")
+    for server in servers:
+        with findings.catch("--join" if join else "retry_join"):
+            parse_address(server)
+    return servers
 
 
-def _registrations_of(content: AgentSettings, node: str, file: str) -> Iterator[Registration]:
-    for body in content.services:
-        blocks = [replace(each, check_id=each.id or each.check_id) for each in body.checks if each != CheckSettings()]
-        service, checks = replace(body, checks=tuple(blocks)).to_rows(node)
-        yield Registration(service, body.token, file)
-        for check, block in zip(checks, blocks, strict=True):
-            yield Registration(check, block.token or body.token, file)
-    for block in content.checks:
-        yield Registration(replace(block, name=block.name or block.id).to_row(node), block.token, file)
+def _collect_registrations(
+    settings: AgentSettings, by_file: Mapping[str, Decoded[AgentSettings]], findings: _Findings
+) -> list[Registration]:
+    registrations = [
+        registration
+        for file, content in by_file.items()
+        for registration in _registrations_of(content, settings.node_name, file, findings)
+    ]
+    first = {registration.key: registration for registration in reversed(registrations)}
+    for registration in registrations:
+        row, _, file = registration
+        if (other := first[registration.key]) is not registration:
+            problem = f"the ID {other.row.id!r} is also used in {other.file}; give each its own id"
+            findings.problems.append(f"{file}: {problem}")
+        if failure := check_reserved_ids("", (row,)) if isinstance(row, Check) else check_reserved_ids(row.id, ()):
+            findings.problems.append(f"{file}: {failure.message}")
+        if isinstance(row, Check) and row.service_id and rows.service_key(row.node, row.service_id) not in first:
+            problem = f"the check {row.id!r} belongs to the service {row.service_id!r}, which no file defines"
+            findings.add_dependent(f"{file}: {problem}", row.service_id)
+        if isinstance(row, Check) and row.type == "script" and not settings.enable_local_script_checks:
+            problem = f"the check {row.id!r} runs a script; set enable_local_script_checks = true to allow it"
+            findings.add_dependent(f"{file}: {problem}", "enable_local_script_checks")
+    return sorted(registrations, key=lambda registration: isinstance(registration.row, Check))
 
 
-def _server_tls(settings: AgentSettings) -> ssl.SSLContext | None:
+def _registrations_of(
+    content: Decoded[AgentSettings], node: str, file: str, findings: _Findings
+) -> Iterator[Registration]:
+    """Yield a file's services and checks. A field that was left out as invalid is not also reported as missing."""
+    invalid = {each.location for each in content.invalid}
+    incomplete = {location[:end] for location in invalid for end in range(len(location) + 1)}
+    for index, body in enumerate(content.struct.services):
+        location: Location = ("services", index)
+        blocks = []
+        for number, block in enumerate(body.checks):
+            if block != CheckSettings() and (*location, "checks", number) not in incomplete:
+                with findings.catch(f"{file}: services[{index}].checks[{number}]"):
+                    block.to_check(node, "", "", "")
+                    blocks.append(replace(block, check_id=block.id or block.check_id))
+        if not body.name:
+            findings.unusable_texts.append(body.id)
+        if invalid.isdisjoint([location, (*location, "name"), (*location, "id")]):
+            with findings.catch(f"{file}: services[{index}]"):
+                service, checks = replace(body, checks=tuple(blocks)).to_rows(node)
+                yield Registration(service, body.token, file)
+                for check, block in zip(checks, blocks, strict=True):
+                    yield Registration(check, block.token or body.token, file)
+    for index, block in enumerate(content.struct.checks):
+        if ("checks", index) not in incomplete:
+            with findings.catch(f"{file}: checks[{index}]"):
+                yield Registration(replace(block, name=block.name or block.id).to_row(node), block.token, file)
+
+
+def _server_tls(settings: AgentSettings, findings: _Findings) -> ssl.SSLContext | None:
     files = settings.tls_files(settings.tls.internal_rpc)
     # Consul needs verify_outgoing too. Here a CA alone must not leave the tokens unencrypted.
     if not (files.verify_outgoing or files.verify_server_hostname or (files.ca_file and files.verify_outgoing is None)):
         return None
-    with _blame(f"ca_file {files.ca_file}: "):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # If the CA is invalid, this still checks the certificate.
+    with findings.catch(f"ca_file {files.ca_file}"):
         context = default_context(ca=files.ca_file or None)
     context.check_hostname = files.verify_server_hostname is not False
     if files.cert_file:
-        with _blame(f"cert_file {files.cert_file} or key_file {files.key_file}: "):
+        with findings.catch(f"cert_file {files.cert_file} or key_file {files.key_file}"):
             load_certificate(context, Path(files.cert_file), Path(files.key_file or files.cert_file))
     return context
 
 
-def _https_tls(settings: AgentSettings) -> ssl.SSLContext | None:
+def _https_tls(settings: AgentSettings, findings: _Findings) -> ssl.SSLContext | None:
     if "https" not in settings.listeners():
         return None
     files = settings.tls_files(settings.tls.https)
     if not (files.cert_file and files.key_file) or (files.verify_incoming and not files.ca_file):
-        raise AgentConfigError("ports.https needs cert_file and key_file, and verify_incoming also needs ca_file")
-    with _blame(f"cert_file {files.cert_file}, key_file {files.key_file} or ca_file {files.ca_file}: "):
+        problem = "ports.https needs cert_file and key_file, and verify_incoming also needs ca_file"
+        findings.add_dependent(problem, "cert_file", "key_file", "ca_file")
+        return None
+    context = None
+    with findings.catch(f"cert_file {files.cert_file}, key_file {files.key_file} or ca_file {files.ca_file}"):
         ca = Path(files.ca_file) if files.verify_incoming and files.ca_file else None
-        return server_context(Path(files.cert_file), Path(files.key_file), ca)
+        context = server_context(Path(files.cert_file), Path(files.key_file), ca)
+    return context

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, Response, text_response
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.services.api import Cost
 from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
 from quorate.services.consul.api import snapshot
@@ -75,12 +76,12 @@ class AgentRouter:
         self._queries = backend.component(BlockingQueries)
         self._local_router = Router(backend, local_routes, _LocalRequest)
 
-    async def handle(self, listen_host: str, http: messages.Request) -> AnyResponse:
+    async def handle(self, hosts: HostPolicy, http: messages.Request) -> AnyResponse:
         if (rejection := check_path(http)) is not None:
             return rejection
         request = _LocalRequest(http, "", self._backend, self._queries, self._tokens)
         try:
-            check_origin(listen_host, http)
+            check_origin(hosts, http)
             if http.path == "/livez":  # Every endpoint under /v1 may need a server, at least to resolve the token.
                 return text_response("ok\n")
             if AGENT_HEADER in http.headers or http.path.startswith(PATH_PREFIX):

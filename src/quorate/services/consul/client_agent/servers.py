@@ -36,7 +36,9 @@ REBALANCE_INTERVAL_S: Final = 60.0
 """How often an agent tries to return to its first server. A rolling restart would otherwise leave servers unused."""
 MAX_BUFFERED_BYTES: Final = 256 << 10
 """A larger response is passed on while it arrives."""
-_REFUSAL_STATUSES: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.LOOP_DETECTED)
+_REFUSAL_STATUSES: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.LOOP_DETECTED, HTTPStatus.MISDIRECTED_REQUEST)
+_PROXY_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
+"""A reverse proxy has lost its server, which may have received the request."""
 _REFUSAL_TEXTS: Final = (NO_LEADER.encode(), NODE_STOPPING.encode())
 _FOREIGN_STATUSES: Final = (301, 302, 307, 308, 401, 404, 405, 415, 501)
 """No Quorate server responds with these to a request of `agent.protocol`."""
@@ -206,6 +208,8 @@ class ServerPool:
                 server.movable[connection] = None
             try:
                 response = await connection.exchange(call.method, call.target, headers, call.body, None, pause_bytes)
+                if response.status in _PROXY_STATUSES:
+                    raise ConnectionError(f"a proxy responded with status {response.status}")
             except BaseException:
                 connection.writer.transport.abort()
                 raise

@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from quorate.common.security.outbound_policy import OutboundPolicy, parse_destination
+from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES
 from quorate.services.consul.agent.protocol import MAX_DNS_QUESTION_BYTES
 from quorate.services.consul.api.discovery.definitions import (
+    STATUSES,
     AgentServiceBody,
     CheckRegistrationBody,
     Weights,
@@ -24,7 +28,9 @@ from quorate.services.consul.api.process import LOG_LEVELS
 from quorate.services.consul.config import NODE_NAME
 from quorate.services.consul.dns_settings import DnsSettings, parse_recursor
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
+from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.uuids import UUID
+from quorate.services.settings import HOST_NAME_PATTERN, HOST_NAMES_RULE
 
 Port: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=65_535)]
 """A value below 1 disables the listener."""
@@ -35,13 +41,27 @@ GOSSIP_SETTING: Final = re.compile(
     r"|(retry|start)_join_wan|advertise_reconnect_timeout|rejoin_after_leave|disable_(coordinates|keyring_file)|protocol"
 )
 """The settings of Consul's gossip protocol, which have no effect."""
+SERVER_SETTINGS: Final = frozenset({"raft_protocol", "performance.raft_multiplier"})
+"""The settings that have no effect on Consul's client agents either."""
 FIXED_SETTINGS: Final[MappingProxyType[str, Any]] = MappingProxyType(
     {
         **dict.fromkeys(("server", "bootstrap", "ui", "enable_debug", "enable_syslog", "enable_script_checks"), False),
         **dict.fromkeys(("disable_update_check", "disable_anonymous_signature", "disable_remote_exec"), True),
         **dict.fromkeys(("disable_host_node_id", "dns_config.allow_stale"), True),
-        **dict.fromkeys(("connect", "ui_config", "peering"), (("enabled", False),)),
+        **dict.fromkeys(("connect.enabled", "ui_config.enabled", "peering.enabled", "auto_config.enabled"), False),
+        **dict.fromkeys(("auto_encrypt.tls", "auto_encrypt.allow_tls", "auto_reload_config"), False),
+        **dict.fromkeys(("translate_wan_addrs", "discard_check_output", "enable_agent_tls_for_checks"), False),
+        **dict.fromkeys(("enable_central_service_config", "use_streaming_backend"), False),
+        **dict.fromkeys(("dns_config.use_cache", "dns_config.disable_compression", "http_config.use_cache"), False),
+        **dict.fromkeys(("acl.enable_token_replication", "verify_incoming_rpc"), False),
         **dict.fromkeys(("ports.grpc", "ports.grpc_tls"), -1),
+        **dict.fromkeys(("bootstrap_expect", "log_rotate_bytes", "log_rotate_max_files"), 0),
+        **dict.fromkeys(("log_file", "pid_file", "segment"), ""),
+        **dict.fromkeys(("watches", "http_config.block_endpoints", "http_config.response_headers"), ()),
+        **{f"tls.{block}.tls_min_version": "TLSv1_2" for block in ("defaults", "https", "internal_rpc")},
+        "tls_min_version": "TLSv1_2",
+        "telemetry.disable_hostname": True,
+        "check_output_max_size": MAX_OUTPUT_BYTES,
     }
 )
 """The settings that are accepted only with the value that describes Quorate's behavior."""
@@ -69,6 +89,10 @@ class CheckSettings(CheckRegistrationBody):
         for name in ("ttl", "interval", "timeout", "deregister_critical_service_after"):
             if isinstance(value := getattr(self, name), int) and value:  # The API would take it for nanoseconds.
                 raise ValueError(f'{name} needs a unit, as in "{value}s"')
+        if self.status and self.status not in STATUSES:
+            raise ValueError(f"status must be passing, warning or critical, but is {self.status!r}")
+        with _as_value_error():
+            self.to_definition()
 
 
 class WeightSettings(Weights):
@@ -84,6 +108,12 @@ class ServiceSettings(AgentServiceBody):
     token: Secret = ""
     weights: WeightSettings | None = None
     checks: tuple[CheckSettings, ...] = ()
+
+    def __post_init__(self) -> None:
+        if error := find_meta_error(self.meta):
+            raise ValueError(error)
+        with _as_value_error():
+            self.to_service("", self.name, 400)
 
 
 class Ports(msgspec.Struct, frozen=True):
@@ -189,6 +219,7 @@ class AgentSettings(TlsFiles, frozen=True):
     client_addr: str = "127.0.0.1"
     addresses: Addresses = Addresses()
     ports: Ports = Ports()
+    allowed_hosts: tuple[str, ...] = ()
     acl: AclSettings = AclSettings()
     tls: TlsSettings = TlsSettings()
     domain: str = "consul"
@@ -210,23 +241,25 @@ class AgentSettings(TlsFiles, frozen=True):
         if self.node_id and not UUID.fullmatch(self.node_id):
             raise ValueError("node_id must be a UUID")
         if error := find_meta_error(self.node_meta):
-            raise ValueError(f"node_meta: {error}")
+            raise ValueError(error)
         if self.log_level.lower() not in LOG_LEVELS:
             raise ValueError(f"log_level must be one of {', '.join(LOG_LEVELS)}")
         for name in ("advertise_addr", "bind_addr"):
             if not any(pattern.fullmatch(getattr(self, name)) for pattern in (AUTOMATIC_ADDRESS, INTERFACE_ADDRESS)):
                 _check_address(name, getattr(self, name))
-        _check_address("client_addr", self.client_addr)
+        _check_addresses("client_addr", self.client_addr)
         for name, address in msgspec.structs.asdict(self.addresses).items():
-            _check_address(f"addresses.{name}", address or self.client_addr)
+            _check_addresses(f"addresses.{name}", address or self.client_addr)
+        if not all(re.fullmatch(HOST_NAME_PATTERN, name) for name in self.allowed_hosts):
+            raise ValueError(f"allowed_hosts must be {HOST_NAMES_RULE}")
         if len(msgspec.json.encode(self.dns_settings())) > (limit_bytes := MAX_DNS_QUESTION_BYTES // 2):
             raise ValueError(f"dns_config exceeds {limit_bytes} bytes; use `prefix*` patterns in service_ttl")
         self.recursor_addresses()
 
-    def listeners(self) -> dict[str, tuple[str, int]]:
-        """Return the host and port of each enabled listener: `http`, `https` and `dns`."""
+    def listeners(self) -> dict[str, list[tuple[str, int]]]:
+        """Return the addresses of each enabled listener: `http`, `https` and `dns`."""
         return {
-            name: ((getattr(self.addresses, name) or self.client_addr).strip("[]"), port)
+            name: [(host.strip("[]"), port) for host in (getattr(self.addresses, name) or self.client_addr).split()]
             for name, port in msgspec.structs.asdict(self.ports).items()
             if port > 0
         }
@@ -254,8 +287,26 @@ class AgentSettings(TlsFiles, frozen=True):
         return [parse_recursor(text) for text in self.recursors]
 
 
+@contextmanager
+def _as_value_error() -> Iterator[None]:
+    """Convert an error of the API's validation to the type that msgspec expects from `__post_init__`."""
+    try:
+        yield
+    except ConsulError as error:
+        raise ValueError(str(error).removeprefix("Request decode failed: ")) from None
+
+
 def _check_address(setting: str, text: str) -> None:
     try:
         ipaddress.ip_address(text.strip("[]"))
     except ValueError:
         raise ValueError(f"{setting} must be one IP address, without a template, but is {text!r}") from None
+
+
+def _check_addresses(setting: str, text: str) -> None:
+    try:
+        for address in text.split() or [text]:
+            _check_address(setting, address)
+    except ValueError:
+        expected = "one IP address, or several with spaces between them, without a template"
+        raise ValueError(f"{setting} must be {expected}, but is {text!r}") from None

@@ -1,4 +1,4 @@
-"""Serves DNS queries over UDP and TCP on one address.
+"""Serves DNS queries over UDP and TCP.
 
 The number of queries in progress is bounded. Beyond `MAX_PENDING_DATAGRAMS`, the host with the most loses a datagram,
 which its resolver retries. A TCP connection carries one query at a time, and at `MAX_CONNECTIONS` the oldest connection
@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import socket
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from quorate.common.runtime.fair_share import ClientId, FairShare, host_of
@@ -36,6 +36,8 @@ class Route(NamedTuple):
 
     client: Any
     ancillary: list[tuple[int, int, bytes]]
+    receiver: UdpSocket | None = None
+    """The socket that must send the response."""
 
 
 class UdpSocket:
@@ -52,6 +54,8 @@ class UdpSocket:
         """Bind the address, or raise `OSError`."""
         self._max_bytes = max_bytes
         self._on_datagram = on_datagram
+        self._is_wildcard = address[0] in ("0.0.0.0", "::")
+        """Other sockets need no ancillary data, so the test server also runs on Windows, which lacks `recvmsg`."""
         self._loop = asyncio.get_running_loop()
         self._socket = socket.socket(family, socket.SOCK_DGRAM)
         try:
@@ -77,7 +81,10 @@ class UdpSocket:
             for level, kind, value in route.ancillary
         ]
         try:
-            self._socket.sendmsg([data], ancillary, 0, route.client)
+            if ancillary:
+                self._socket.sendmsg([data], ancillary, 0, route.client)
+            else:
+                self._socket.sendto(data, route.client)
         except OSError:
             return False
         return True
@@ -90,10 +97,14 @@ class UdpSocket:
     def _read(self) -> None:
         for _ in range(READ_BATCH):
             try:
-                data, ancillary, _, client = self._socket.recvmsg(self._max_bytes, _ANCILLARY_BYTES)
+                if self._is_wildcard:
+                    data, ancillary, _, client = self._socket.recvmsg(self._max_bytes, _ANCILLARY_BYTES)
+                else:
+                    data, client = self._socket.recvfrom(self._max_bytes)
+                    ancillary = []
             except OSError:
                 return
-            self._on_datagram(data, Route(client, ancillary))
+            self._on_datagram(data, Route(client, ancillary, self))
 
 
 class DnsServer:
@@ -106,7 +117,7 @@ class DnsServer:
         self.dropped_count = 0
         self._respond = respond
         self._listener = Listener(self._create_protocol, input_scheduler, TCP_TIMEOUT_S)
-        self._udp: UdpSocket | None = None
+        self._udp_sockets: list[UdpSocket] = []
         self._is_open = False
         self._datagrams: FairShare[int] = FairShare()
         """The pending UDP queries, each with the `query_count` at its arrival."""
@@ -117,20 +128,21 @@ class DnsServer:
     def port(self) -> int:
         return self._listener.port
 
-    async def bind(self, host: str, port: int) -> None:
-        """Bind both sockets, or raise `OSError`. No query is answered until `open` is called."""
+    async def bind(self, host: str, port: int, secondary: Sequence[tuple[str, int]] = ()) -> None:
+        """Bind each address for TCP and UDP, or raise `OSError`. No query is answered until `open` is called."""
         # The kernel picks a free TCP port without regard to UDP.
         for _ in range(0 if port else FREE_PORT_RETRIES):
             with contextlib.suppress(OSError):
-                return await self._bind(host, port)
-        return await self._bind(host, port)
+                return await self._bind(host, port, secondary)
+        return await self._bind(host, port, secondary)
 
-    async def _bind(self, host: str, port: int) -> None:
-        await self._listener.bind(host, port, start_serving=False)
+    async def _bind(self, host: str, port: int, secondary: Sequence[tuple[str, int]]) -> None:
+        await self._listener.bind(host, port, secondary=secondary, start_serving=False)
         try:
-            self._udp = UdpSocket(*self._listener.bound_address, MAX_QUERY_BYTES + 1, self.on_datagram)
+            for family, address in self._listener.bound_addresses:
+                self._udp_sockets.append(UdpSocket(family, address, MAX_QUERY_BYTES + 1, self.on_datagram))
         except BaseException:
-            self._listener.close()
+            self.close()
             raise
 
     async def open(self) -> None:
@@ -140,8 +152,8 @@ class DnsServer:
     def close(self) -> None:
         self._is_open = False
         self._listener.close()
-        if self._udp is not None:
-            self._udp.close()
+        while self._udp_sockets:
+            self._udp_sockets.pop().close()
         for task in self._datagram_tasks.values():
             task.cancel()
         for writer in self._connections.holders():
@@ -170,7 +182,7 @@ class DnsServer:
         finally:
             self._datagrams.remove(number)
             self._datagram_tasks.pop(number, None)
-        if response is not None and self._udp is not None and not self._udp.send(response, route):
+        if response is not None and route.receiver is not None and not route.receiver.send(response, route):
             self.dropped_count += 1
 
     def _create_protocol(self) -> asyncio.Protocol:

@@ -126,16 +126,16 @@ class DnsListener(Component):
         self.recursors = recursors
         self._ask_catalog = ask_catalog
         self._forwarder = Forwarder()
-        self._address = backend.config.extra_addresses.get("dns")
+        self._addresses = backend.config.extra_addresses.get("dns", ())
         self._operation = backend.config.request_metrics.operation("DNS")
         self.server = DnsServer(self.respond, InputScheduler(backend.config.scheduler, backend.config.memory))
 
     async def start(self) -> None:
-        if self._address is not None:
-            await self.server.bind(*self._address)
+        if self._addresses:
+            await self.server.bind(*self._addresses[0], self._addresses[1:])
 
     async def open(self) -> None:
-        if self._address is not None:
+        if self._addresses:
             await self.server.open()
 
     async def stop(self) -> None:

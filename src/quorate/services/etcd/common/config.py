@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from quorate.services.config import ServiceConfig
-from quorate.services.settings import int_setting, internal, memory_setting
+from quorate.services.settings import host_names_setting, int_setting, internal, memory_setting
 
 GRPC_OVERHEAD_BYTES: Final = 512 << 10
 """gRPC accepts messages this much larger than the largest command. Sizes in between fail with "request is too large".
@@ -34,6 +34,11 @@ class EtcdConfig(ServiceConfig):
     """
     max_request_bytes: int = int_setting(3 << 19, 1 << 10, 64 << 20)
     """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""
+    allowed_hosts: tuple[str, ...] = host_names_setting()
+    """Additional host names, without ports, by which HTTP clients reach the service, such as that of a reverse proxy.
+    To prevent DNS rebinding, requests for unknown names get status 421.
+    An empty list allows all names, like etcd's `--host-whitelist`. gRPC requests are not checked.
+    """
     max_txn_ops: int = int_setting(128, 1, 1_000_000)
     """The maximum number of operations in one branch of a transaction. Larger transactions are rejected (etcd's
     `--max-txn-ops`).

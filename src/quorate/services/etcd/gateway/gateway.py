@@ -24,6 +24,7 @@ from quorate.net.grpc.headers import unknown_path_error
 from quorate.net.grpc.server.call_metrics import count_failure, method_metrics
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import (
+    NO_PROXY_BUFFERING,
     AnyResponse,
     HandlerResult,
     Request,
@@ -31,6 +32,7 @@ from quorate.net.http1.messages import (
     StreamingResponse,
     text_response,
 )
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.server.request_metrics import OTHER_OPERATION, RequestMetrics
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.json_decode import (
@@ -93,9 +95,11 @@ class Gateway:
         max_txn_ops: int,
         scheduler: Scheduler,
         metrics: RequestMetrics,
+        hosts: HostPolicy,
     ) -> None:
         """Create a gateway for the gRPC server's `methods`, and for the GET `endpoints`. Both are keyed by path."""
         self._methods = methods
+        self._hosts = hosts
         self._services = frozenset(path.split("/")[1] for path in methods)
         self._routes = make_routes()
         self._endpoints = endpoints
@@ -107,6 +111,8 @@ class Gateway:
 
     def handle(self, request: Request) -> HandlerResult:
         """Handle one HTTP request. This is the callback of `quorate.net.http1.server.HttpServer`."""
+        if problem := self._hosts.host_problem(request):
+            return text_response(f"{problem}\n", HTTPStatus.MISDIRECTED_REQUEST)
         if "origin" in request.headers:
             # Otherwise any web page that a user visits could read and write a cluster on the user's machine.
             return text_response(BROWSER_REJECTED_MESSAGE, HTTPStatus.FORBIDDEN)
@@ -204,7 +210,7 @@ class Gateway:
             call.close()
             raise
         return StreamingResponse(
-            JSON_CONTENT_TYPE, self._stream_responses(call, request, route, response), on_close=call.close
+            JSON_CONTENT_TYPE, self._stream_responses(call, request, route, response), (NO_PROXY_BUFFERING,), call.close
         )
 
     async def _send_requests(

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
-from quorate.services.api import ClusterAdmin, Member
+from quorate.services.api import ClusterAdmin, Member, client_url
 from quorate.services.etcd.common.response_header import etcd_member_id
 from quorate.services.etcd.pipeline.async_handlers import RpcError
 
@@ -43,7 +43,7 @@ class MemberDirectory:
             ID=self.member_id(member.node),
             name=member.name,
             peerURLs=[f"{'https' if member.uses_peer_tls else 'http'}://{member.address}"],
-            clientURLs=[f"{self._scheme}://{member.client_address}"] if member.client_address else [],
+            clientURLs=[client_url(member.client_address, self._scheme)] if member.client_address else [],
             isLearner=not member.is_voter,
         )
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from quorate.net.http1.batch import MAX_BATCH_BYTES, MAX_BATCH_REQUESTS, BatchedRequest, BatchedResponse
 from quorate.net.http1.messages import (
+    NO_PROXY_BUFFERING,
     AnyResponse,
     DeferredResponse,
     HandlerResult,
@@ -174,7 +175,7 @@ class _PendingBatch:
     def _start_stream(self) -> None:
         self._has_more = asyncio.Event()
         self._set_held_bytes(self._held_bytes)
-        headers = (("x-accel-buffering", "no"),)  # nginx would hold back the first lines.
+        headers = (NO_PROXY_BUFFERING,)
         self._resolve(StreamingResponse(CONTENT_TYPE, self._stream(self._has_more), headers, self._discard))
 
     async def _stream(self, has_more: asyncio.Event) -> AsyncIterator[bytes]:

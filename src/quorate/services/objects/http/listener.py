@@ -57,7 +57,7 @@ from quorate.net.http1.messages import (
     Response,
     json_response,
 )
-from quorate.net.http1.rebinding import foreign_host
+from quorate.net.http1.rebinding import HostPolicy
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import read_query
 from quorate.net.server.request_metrics import OTHER_OPERATION, OperationMetrics
@@ -67,7 +67,7 @@ from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Probl
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot, primary_slot
-from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.api import ConsistencyLevel, FrontendConfig, client_url
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import (
@@ -201,6 +201,9 @@ class HttpListener:
         self._batches = BatchRoute(self._find_operation)
         self._authenticate = authenticate
         self._config = config
+        self._hosts = HostPolicy(
+            "objects.allowed_hosts", executor.settings.allowed_hosts, config.is_own_host, config.addresses
+        )
         self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
         options = HttpOptions(
             config.limits.max_connections,
@@ -231,7 +234,9 @@ class HttpListener:
     async def start(self) -> None:
         """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
         config = self._config
-        await self._server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
+        await self._server.listener.bind(
+            config.host, config.port, config.credentials, secondary=config.secondary_addresses, start_serving=False
+        )
 
     async def open(self) -> None:
         await self._server.listener.start_serving()
@@ -257,9 +262,9 @@ class HttpListener:
         }
         if not addresses:
             host = f"[{config.host}]" if ":" in config.host else config.host
-            addresses = {self._locator.node_id: f"{host}:{self.port}"}
+            addresses = {self._locator.node_id: config.advertised_address or f"{host}:{self.port}"}
         scheme = "http" if config.credentials is None else "https"
-        return {node: f"{scheme}://{address}" for node, address in addresses.items()}
+        return {node: client_url(address, scheme) for node, address in addresses.items()}
 
     def _describe_shards(self) -> Response:
         shard_map = self._locator.map
@@ -376,10 +381,8 @@ class HttpListener:
 
         The host and content type checks prevent another site from using a visitor's browser to change objects.
         """
-        if (name := foreign_host(self._config.host, request)) is not None:
-            raise RequestError(
-                "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
-            )
+        if problem := self._hosts.host_problem(request):
+            raise RequestError("misdirected", problem)
         if self._authenticate is not None and request.path not in self._pages:
             if (owner := self._token_owner(request)) is None:
                 raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")

@@ -11,7 +11,7 @@ from http import HTTPStatus
 from typing import Final
 
 from quorate.common.runtime.fair_share import ClientId, FairShare
-from quorate.net.http1.messages import Request, Response, StreamingResponse, Subscription
+from quorate.net.http1.messages import NO_PROXY_BUFFERING, Request, Response, StreamingResponse, Subscription
 from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.objects.protocol.watch_events import (
     EVENT_STREAM,
@@ -30,7 +30,7 @@ from quorate.services.objects.routing.watches import Watcher, WatchHub, is_failu
 MAX_CONNECTION_SHARE: Final = 0.75
 """The fraction of the listener's connections that watches may use, so that calls always have room."""
 STALL_TIMEOUT_S: Final = 10.0
-_HEADERS: Final = (("cache-control", "no-store"), ("x-accel-buffering", "no"))
+_HEADERS: Final = (("cache-control", "no-store"), NO_PROXY_BUFFERING)
 """Without the second header, nginx would hold events back until its buffer is full."""
 _TOO_SLOW: Final = Problem(
     "unavailable",

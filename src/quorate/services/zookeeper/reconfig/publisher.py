@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from quorate.common.security.ip_addresses import parse_ip
+from quorate.common.security.ip_addresses import is_loopback
 from quorate.services.api import ClusterAdmin, Group, Membership
 from quorate.services.zookeeper.reconfig.servers import Server, format_config, parse_config
 from quorate.services.zookeeper.store import commands
@@ -39,14 +39,14 @@ class ConfigPublisher:
         cluster: ClusterAdmin,
         submit: Callable[[bytes], None],
         *,
-        listen_host: str,
+        advertises_peer_host: bool,
         is_reconfig_enabled: bool,
     ) -> None:
         self._store = store
         self._group = group
         self._cluster = cluster
         self._submit = submit
-        self._listens_on_all_interfaces = listen_host in ("0.0.0.0", "::")
+        self._advertises_peer_host = advertises_peer_host
         self._is_reconfig_enabled = is_reconfig_enabled
         self._next_check_ms = 0
         self._checked: tuple[Membership, bytes] | None = None
@@ -127,17 +127,12 @@ class ConfigPublisher:
         # A node that listens on all interfaces advertises its peer host. If that is a loopback address, as in a single
         # container, remote clients cannot use it.
         return self._is_reconfig_enabled and not (
-            self._listens_on_all_interfaces
-            and any(_is_loopback(member.client_address) for member in membership.members)
+            self._advertises_peer_host and any(_is_loopback(member.client_address) for member in membership.members)
         )
 
 
 def _is_loopback(address: str) -> bool:
-    host = address.rpartition(":")[0].strip("[]")
-    try:
-        return parse_ip(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
+    return is_loopback(address.rpartition(":")[0].strip("[]"))
 
 
 def _is_publishable(membership: Membership, znode: Znode) -> bool:

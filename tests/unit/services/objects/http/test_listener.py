@@ -85,7 +85,7 @@ def raw_client(server: quorate.Server) -> RawHttpClient:
             '{"count":1}',
             {"host": "evil.example"},
             421,
-            "this node listens only on a loopback address",
+            "add the name to objects.allowed_hosts",
         ),
         ("POST", "/jar/a/put", '{"count":1}', {"idempotency_key": "7" * 256}, 400, "1 to 255 printable ASCII"),
         (

@@ -66,8 +66,8 @@ def self_json(backend: Backend, agent: Agent) -> Json:
     """Return the parts of /v1/agent/self that every agent has. Nomad derives its `consul.*` attributes from them."""
     datacenter, has_acls = backend.settings.datacenter, bool(backend.component(TokenResolver).mode)
     node, is_server = agent.node, not agent.node.is_client
-    dns_host, dns_port = backend.config.extra_addresses.get("dns") or ("", -1)
-    dns_address = f"[{dns_host}]:{dns_port}" if ":" in dns_host else f"{dns_host}:{dns_port}"
+    dns = backend.config.extra_addresses.get("dns", ())
+    dns_addresses = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in dns]
     config = {
         "Datacenter": datacenter,
         "PrimaryDatacenter": datacenter,
@@ -87,8 +87,8 @@ def self_json(backend: Backend, agent: Agent) -> Json:
             "ConnectEnabled": False,
             "GRPCPort": -1,
             "GRPCTLSPort": -1,
-            "DNSPort": dns_port,
-            "DNSAddrs": [f"{scheme}://{dns_address}" for scheme in ("tcp", "udp") if dns_host],
+            "DNSPort": dns[0][1] if dns else -1,
+            "DNSAddrs": [f"{scheme}://{address}" for scheme in ("tcp", "udp") for address in dns_addresses],
         },
         "Coord": {"Vec": [0] * 8, "Error": 1.5, "Adjustment": 0, "Height": 1e-05},
         "Member": _member_json(agent, datacenter),
