@@ -134,7 +134,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no type ann
             self._client.create(key, _to_record(entry))
         record = stored.json()
         last_run_at = datetime.fromisoformat(record["last_run_at"])
-        entry.last_run_at = last_run_at.astimezone(self.app.timezone) if last_run_at.tzinfo else last_run_at
+        # Celery evaluates a schedule in the zone of its last run, which `nowfun` can set. A record has only an offset.
+        zone = entry.default_now().tzinfo or self.app.timezone
+        entry.last_run_at = last_run_at.astimezone(zone) if last_run_at.tzinfo else last_run_at
         entry.total_run_count = record["total_run_count"]
         state: tuple[bool, float | None] = self.is_due(entry)
         is_due, delay_s = state
