@@ -28,7 +28,7 @@ def test_mapped_address_is_treated_as_its_ipv4_address() -> None:
 
 def test_source_classifies_only_addresses_from_parse_ip() -> None:
     for name, module in MODULES.items():
-        if "ip_address" in module.text or "ipaddress" in module.text:
+        if name != parse_ip.__module__ and re.search("ip_?address", module.text):
             assert not re.search(r"\.is_(global|private|reserved)\b", module.text), f"{name} must use is_public"
             if re.search(r"\.is_(loopback|link_local|unspecified|multicast)\b", module.text):
                 assert not re.search(r"\bip_address\(", module.text), f"{name} must use parse_ip"
