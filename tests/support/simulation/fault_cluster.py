@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from random import Random
+from typing import ClassVar
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ZooKeeperError
@@ -23,10 +24,14 @@ from quorate.services.zookeeper.service import ZOOKEEPER
 class FaultHarness:
     """A running cluster with invariant checks, plus client hosts that are initially idle."""
 
+    simulations: ClassVar[list[Simulation]] = []
+    """The current test's simulations, which a fixture in tests/simulation/conftest.py cleans up."""
+
     def __init__(
         self, nodes: int = 3, clients: int = 2, seed: int | str = "stage", spares: int = 0, protocol: str = "raft"
     ) -> None:
         self.simulation = Simulation(seed)
+        self.simulations.append(self.simulation)
         self.violations: list[Violation] = []
         self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
         self.observer = InvariantObserver(range(nodes), self.violations.append, self.message_faults)
