@@ -35,6 +35,23 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
 
+  macos:
+    name: Test on macOS with Python ${{ matrix.python }}
+    runs-on: macos-15
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make test PYTHON=python
+
   wheels:
     name: Wheels for Python ${{ matrix.python }}
     runs-on: ubuntu-24.04

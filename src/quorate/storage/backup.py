@@ -36,9 +36,9 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
-from google_crc32c import extend, value
 
 from quorate.common.runtime import format_version
+from quorate.storage.checksum import crc32c
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk import fsync
 from quorate.storage.disk.api import Disk
@@ -162,7 +162,7 @@ class BackupEncoder:
         """Return the preamble and the header frame."""
         assert not self._file_bytes, "begin() must be called only once"
         preamble = _PREAMBLE.pack(_MAGIC, self._version)
-        self._crc = value(preamble)
+        self._crc = crc32c(preamble)
         self._file_bytes = len(preamble)
         return preamble + self._encode_frame(_HEADER_FRAME, msgspec.msgpack.encode(header))
 
@@ -219,7 +219,7 @@ class BackupEncoder:
     def _encode_frame(self, kind: int, body: bytes) -> bytes:
         assert self._file_bytes, "begin() must be called first"
         frame_header = _FRAME_HEADER.pack(len(body), kind)
-        self._crc = extend(extend(self._crc, frame_header), body)
+        self._crc = crc32c(body, crc32c(frame_header, self._crc))
         self._file_bytes += _FRAME_OVERHEAD_BYTES + len(body)
         return b"".join((frame_header, _CRC.pack(self._crc), body))
 
@@ -380,7 +380,7 @@ class _BackupFile:
         if len(preamble) < _PREAMBLE.size or preamble[: len(_MAGIC)] != _MAGIC:
             raise self._corruption_error(0, "not a backup file: the magic number is missing")
         _, version = _PREAMBLE.unpack(preamble)
-        self._crc = value(preamble)
+        self._crc = crc32c(preamble)
         self._offset = len(preamble)
         # The first frame's checksum covers the preamble. Reading it before the version check distinguishes an unknown
         # format from a corrupt version number.
@@ -511,7 +511,7 @@ class _BackupFile:
         if length > _MAX_BODY_BYTES:
             raise self._corruption_error(start, f"invalid frame length of {length} bytes")
         body = self._read_exactly(length)
-        self._crc = extend(extend(self._crc, frame_header), body)
+        self._crc = crc32c(body, crc32c(frame_header, self._crc))
         if stored_crc != _CRC.pack(self._crc):
             raise self._corruption_error(start, "checksum mismatch")
         if kind == _FAILURE_FRAME:

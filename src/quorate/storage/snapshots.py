@@ -36,9 +36,8 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from google_crc32c import extend, value
-
 from quorate.common.runtime import format_version
+from quorate.storage.checksum import crc32c
 from quorate.storage.disk.api import Disk, DiskFullError, File
 
 FORMAT_VERSION: Final = 2
@@ -213,7 +212,7 @@ class _SnapshotEncoder:
 
     def __init__(self, info: SnapshotInfo) -> None:
         header = _encode_header(info)
-        self._crc = value(header)
+        self._crc = crc32c(header)
         """The checksum of the header and all frames so far. Chaining the checksums detects reordered frames."""
         self.header = header + _CRC.pack(self._crc)
         self._slice_count = 0
@@ -231,7 +230,7 @@ class _SnapshotEncoder:
 
     def _frame(self, kind: int, body: bytes) -> bytes:
         frame_header = _FRAME_HEADER.pack(len(body), kind)
-        self._crc = extend(extend(self._crc, frame_header), body)
+        self._crc = crc32c(body, crc32c(frame_header, self._crc))
         return b"".join((frame_header, _CRC.pack(self._crc), body))
 
 
@@ -460,7 +459,7 @@ def read_slices(file: ReadableFile, info: SnapshotInfo, path: str) -> Iterator[b
     reader = _BufferedReader(file, path)
     header = reader.read_exactly(_HEADER.size)
     magic, version, group, index, term, service = _HEADER.unpack(header)
-    crc = value(header)
+    crc = crc32c(header)
     if magic != _MAGIC or reader.read_exactly(_CRC.size) != _CRC.pack(crc):
         raise CorruptSnapshotError(path, 0, "the header is corrupt")
     format_version.check(path, version, FORMAT_VERSION)
@@ -482,7 +481,7 @@ def read_slices(file: ReadableFile, info: SnapshotInfo, path: str) -> Iterator[b
                 path, frame_offset, f"a frame of {length} bytes extends past the end of the file"
             )
         body = reader.read_exactly(length)
-        crc = extend(extend(crc, frame_header), body)
+        crc = crc32c(body, crc32c(frame_header, crc))
         if stored_crc != _CRC.pack(crc):
             raise CorruptSnapshotError(path, frame_offset, "frame checksum mismatch")
         if kind == _END_FRAME:

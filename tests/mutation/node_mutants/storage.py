@@ -102,7 +102,7 @@ MUTANTS: Final = (
         (
             Change(
                 _WAL_FORMAT,
-                """    if value(body) != body_crc:
+                """    if crc32c(body) != body_crc:
         return DecodeFailure(offset, "block checksum mismatch")
 """,
                 "",

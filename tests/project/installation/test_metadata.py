@@ -13,6 +13,8 @@ from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 JOBS = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
+INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64"}
+"""The only platform that has its own versions of some dependencies."""
 
 
 def classifiers(prefix: str) -> list[str]:
@@ -26,9 +28,9 @@ def test_workflow_covers_every_claimed_python_version(job: str) -> None:
     assert PROJECT["requires-python"] == f">={versions[0]}"
 
 
-def test_only_linux_is_claimed_and_tested() -> None:
-    assert classifiers("Operating System") == ["Linux"]
-    assert all(job["runs-on"].startswith("ubuntu") for job in JOBS.values())
+def test_workflow_covers_every_claimed_operating_system() -> None:
+    assert classifiers("Operating System") == ["MacOS", "Linux"]
+    assert {job["runs-on"].partition("-")[0] for job in JOBS.values()} == {"macos", "ubuntu"}
 
 
 def test_lock_file_pins_an_allowed_version_of_every_dependency() -> None:
@@ -37,7 +39,8 @@ def test_lock_file_pins_an_allowed_version_of_every_dependency() -> None:
     assert all(pin.url is None and str(pin.specifier).startswith("==") for pin in pins)
     for group in (PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()):
         for wanted in (Requirement(text) for text in group if not text.startswith(PROJECT["name"])):
-            versions = [
-                each.version for pin in pins if pin.name == canonicalize_name(wanted.name) for each in pin.specifier
-            ]
+            matching = [pin for pin in pins if pin.name == canonicalize_name(wanted.name)]
+            if wanted.marker is not None and wanted.marker.evaluate(INTEL_MAC):
+                matching = [pin for pin in matching if pin.marker is None or pin.marker.evaluate(INTEL_MAC)]
+            versions = [each.version for pin in matching for each in pin.specifier]
             assert versions and all(version in wanted.specifier for version in versions), f"{wanted}: run `make lock`"

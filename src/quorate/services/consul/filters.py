@@ -12,7 +12,7 @@ is an error even if the list is empty. A selector that passes through a list mat
 
 Compiling a filter and testing one item each take at most a few milliseconds, so that they can be steps of a job.
 Regular expressions run on RE2, which has the syntax that Consul accepts and needs time linear in the input. Python's
-`re` would let one request stall the node for hours.
+`re` would let one request stall the node for hours, so it is no fallback where the optional google-re2 is missing.
 """
 
 from __future__ import annotations
@@ -375,7 +375,12 @@ def _complexity(pattern: str) -> int:
 def _compile_regex(pattern: str, total_complexity: int) -> Any:
     if total_complexity > MAX_REGEX_COMPLEXITY:
         raise FilterError("the regular expressions are too large; use fewer repetitions and Unicode classes")
-    import re2
+    try:
+        import re2
+    except ImportError:
+        raise FilterError(
+            "regular expressions need google-re2, which this server or agent lacks: pip install 'quorate-cluster[re2]'"
+        ) from None
 
     options = re2.Options()
     options.log_errors = False

@@ -16,9 +16,9 @@ from enum import StrEnum
 from typing import Final
 
 import msgspec
-from google_crc32c import value
 
 from quorate.common.runtime import format_version
+from quorate.storage.checksum import crc32c
 from quorate.storage.disk.api import Disk, File
 
 PLAN_FILE_NAME: Final = "unfinished.json"
@@ -97,7 +97,7 @@ def execute_plan(disk: Disk, plan: RenamePlan) -> None:
 def encode_with_checksum(content: msgspec.Struct, key: str) -> bytes:
     """Encode `content` as a human-readable JSON document that holds it under `key`, next to its CRC-32C."""
     encoded = msgspec.json.encode(content)
-    return msgspec.json.format(msgspec.json.encode({"crc32c": value(encoded), key: msgspec.Raw(encoded)})) + b"\n"
+    return msgspec.json.format(msgspec.json.encode({"crc32c": crc32c(encoded), key: msgspec.Raw(encoded)})) + b"\n"
 
 
 def verify_checksum(data: bytes, key: str) -> bytes:
@@ -115,7 +115,7 @@ def verify_checksum(data: bytes, key: str) -> bytes:
         stored_crc = msgspec.json.decode(document["crc32c"], type=int)
     except (msgspec.DecodeError, UnicodeDecodeError, KeyError) as error:
         raise ValueError(str(error)) from error
-    if value(content) != stored_crc:
+    if crc32c(content) != stored_crc:
         raise ValueError("checksum mismatch (was the file edited?)")
     return content
 

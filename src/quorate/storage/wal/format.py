@@ -51,9 +51,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from google_crc32c import extend, value
-
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState, TruncateFrom
+from quorate.storage.checksum import crc32c
 
 FORMAT_VERSION: Final = 3
 """Version 2 has the same layout, but entries of development formats. It is refused even without an identity file."""
@@ -158,7 +157,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
         header.oldest_needed,
         b"",
     )
-    return fields + _CRC.pack(value(fields))
+    return fields + _CRC.pack(crc32c(fields))
 
 
 def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader] | None:
@@ -169,7 +168,7 @@ def decode_segment_header(data: bytes) -> tuple[int, SegmentHeader] | None:
     if len(data) < SEGMENT_HEADER_BYTES:
         return None
     fields = data[: _SEGMENT_HEADER.size]
-    if _CRC.unpack_from(data, _SEGMENT_HEADER.size)[0] != value(fields):
+    if _CRC.unpack_from(data, _SEGMENT_HEADER.size)[0] != crc32c(fields):
         return None
     magic, version, _, sequence, size_bytes, previous_end, oldest_needed, _ = _SEGMENT_HEADER.unpack(fields)
     if magic != SEGMENT_MAGIC:
@@ -214,10 +213,10 @@ class BlockBuilder:
             else:
                 record_header = _RECORD_HEADER.pack(_OLDEST_NEEDED_RECORD, group, record.sequence, 0, 0)
             self._parts.append(record_header)
-            self._crc = extend(self._crc, record_header)
+            self._crc = crc32c(record_header, self._crc)
             if data:
                 self._parts.append(data)
-                self._crc = extend(self._crc, data)
+                self._crc = crc32c(data, self._crc)
             self._body_bytes += len(record_header) + len(data)
             self._record_count += 1
 
@@ -232,7 +231,7 @@ class BlockBuilder:
         fields = _BLOCK_HEADER.pack(
             BLOCK_MAGIC, kind, 0, sequence, offset, durable_offset, self._record_count, self._body_bytes, self._crc
         )
-        self._parts[0] = fields + _CRC.pack(value(fields))
+        self._parts[0] = fields + _CRC.pack(crc32c(fields))
         self._parts.append(bytes(-(BLOCK_HEADER_BYTES + self._body_bytes) % BLOCK_ALIGNMENT))
         return b"".join(self._parts)
 
@@ -247,7 +246,7 @@ def decode_block(data: bytes, sequence: int, offset: int) -> Block | DecodeFailu
     if start + body_bytes > len(data):
         return DecodeFailure(offset, f"a block of {body_bytes} bytes extends past the end of the file")
     body = data[start : start + body_bytes]
-    if value(body) != body_crc:
+    if crc32c(body) != body_crc:
         return DecodeFailure(offset, "block checksum mismatch")
     return Block(offset, kind, durable_offset, record_count, body, _align_up(start + body_bytes))
 
@@ -317,7 +316,7 @@ def _decode_block_header(data: bytes, sequence: int, offset: int) -> tuple[int, 
     )
     if magic != BLOCK_MAGIC:
         return DecodeFailure(offset, "no block starts at this offset")
-    if _CRC.unpack_from(data, offset + _BLOCK_HEADER.size)[0] != value(fields):
+    if _CRC.unpack_from(data, offset + _BLOCK_HEADER.size)[0] != crc32c(fields):
         return DecodeFailure(offset, "block header checksum mismatch")
     if (stored_sequence, stored_offset) != (sequence, offset):
         return DecodeFailure(

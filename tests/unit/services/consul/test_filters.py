@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 
 import pytest
 from hypothesis import given
@@ -85,3 +86,10 @@ WORDS = 'Meta Tags Port Service . [ ] ( ) == != not in is empty and or matches c
 def test_any_input_gives_a_result_or_a_filter_error(words: list[str]) -> None:
     with contextlib.suppress(FilterError):
         compile_filter(" ".join(words), SERVICE)(WEB)
+
+
+def test_only_regular_expressions_need_re2(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "re2", None)
+    assert compile_filter("Service == web and a in Tags", SERVICE)(WEB)
+    with pytest.raises(FilterError, match=r"need google-re2.*pip install"):
+        compile_filter("Service matches web", SERVICE)

@@ -16,7 +16,6 @@ from functools import partial
 from struct import Struct
 from typing import Final, TypeAlias
 
-from google_crc32c import extend
 from msgspec.structs import asdict
 
 from quorate.common.runtime.steps import STEP_BYTES, TURN_WORK, Steps, sort_keys
@@ -27,6 +26,7 @@ from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.auth_records import Role, User, permission_message
 from quorate.services.etcd.store.export import StoreExport
+from quorate.storage.checksum import crc32c
 
 KEY_BUCKET, META_BUCKET, LEASE_BUCKET = b"key", b"meta", b"lease"
 AUTH_BUCKET, USERS_BUCKET, ROLES_BUCKET = b"auth", b"authUsers", b"authRoles"
@@ -115,7 +115,7 @@ def hash_all(export: StoreExport) -> Steps[int]:
     """Compute etcd's Hash: a checksum of all buckets, excluding the applied index and term."""
     crc = 0
     for bucket in (yield from build_buckets(export, 0, 0)):
-        crc = extend(crc, bucket.name)
+        crc = crc32c(bucket.name, crc)
         entries = bucket.entries()
         if bucket.name == META_BUCKET:
             entries = _compaction_entries(export)
@@ -130,7 +130,7 @@ def hash_kv(export: StoreExport, revision: int) -> Steps[int]:
     different compacted revisions have different hashes, which is why the response also reports the compacted revision.
     """
     keep_revision = revision if (yield from _has_keys(export, revision)) else export.compacted_revision
-    return (yield from _hash_entries(extend(0, KEY_BUCKET), _hash_kv_entries(export, revision, keep_revision)))
+    return (yield from _hash_entries(crc32c(KEY_BUCKET), _hash_kv_entries(export, revision, keep_revision)))
 
 
 def _has_keys(export: StoreExport, revision: int) -> Steps[bool]:
@@ -161,9 +161,9 @@ def _hash_entries(crc: int, entries: Iterable[Entry]) -> Steps[int]:
         batch += (key, value)
         size_bytes += len(value)
         if len(batch) >= 2 * TURN_WORK or size_bytes >= STEP_BYTES:
-            crc = extend(crc, b"".join(batch))
+            crc = crc32c(b"".join(batch), crc)
             yield TURN_WORK
             batch.clear()
             size_bytes = 0
-    crc = extend(crc, b"".join(batch))
+    crc = crc32c(b"".join(batch), crc)
     return crc

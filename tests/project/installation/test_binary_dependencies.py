@@ -1,0 +1,37 @@
+"""Tests that installation needs no compiler: every run-time dependency has a wheel for every supported platform."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.installation.resolver import uv_pip
+from tests.support.marks import soak
+from tests.support.paths import ROOT
+
+SYSTEMS = ("manylinux_2_28", "unknown-linux-musl", "apple-darwin", "pc-windows-msvc")
+
+
+@pytest.fixture(scope="module", params=["locked", *soak("newest")])
+def pins(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The versions that `make run` or `pip install` chooses. Neither prefers an older version because it has wheels."""
+    file = tmp_path_factory.mktemp("pins") / "requirements.txt"
+    constraints = ["--constraint=requirements-dev.txt"] if request.param == "locked" else []
+    file.write_text(uv_pip("compile", "pyproject.toml", "--universal", "--python-version=3.11", *constraints))
+    return file
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("platform", [f"{cpu}-{system}" for system in SYSTEMS for cpu in ("x86_64", "aarch64")])
+def test_every_dependency_has_a_wheel(pins: Path, platform: str) -> None:
+    for version in ("3.11", "3.12", "3.13", "3.14"):
+        target = (f"--python-platform={platform}", f"--python-version={version}")
+        # The fixture has cached the list of each package's files.
+        assert "cryptography==" in uv_pip("compile", pins, "--only-binary=:all:", "--no-deps", "--offline", *target)
+
+
+@pytest.mark.parametrize("file", ["deploy/Containerfile", "docs/operations/deploy.md", "docs/operations/upgrade.md"])
+def test_deployments_install_the_extra_for_regular_expressions(file: str) -> None:
+    commands = [line for line in (ROOT / file).read_text().splitlines() if "/opt/quorate/bin/pip install" in line]
+    assert commands and all("re2" in command for command in commands)
