@@ -3,8 +3,8 @@
 # Both create a virtual environment in .venv on first use. Stamp files in it let later runs skip
 # the installation. To use another interpreter: make run PYTHON=/path/to/python3.12
 
-SHELL := /bin/bash
-.SHELLFLAGS := -eu -o pipefail -c
+# This file must work with the make 3.81 and bash 3.2 of macOS. That make ignores .SHELLFLAGS.
+SHELL := /bin/bash -eu -o pipefail
 .DELETE_ON_ERROR:
 
 # Pick the first supported interpreter, preferring one with the header files that `quorate compile` needs. Fall back to
@@ -45,6 +45,7 @@ help:
 	@echo "make crash        kill -9 nodes under load for two minutes (QUORATE_CRASH_SECONDS=600 for longer)"
 	@echo "make coverage     measure the branch coverage of make test, and write a report to htmlcov/"
 	@echo "make peers        install etcd, ZooKeeper, Consul, Chromium and the other programs for tests; uses sudo"
+	@echo "make wine         install Wine, under which make soak tests the support for Windows; uses sudo"
 	@echo
 	@echo "make lint         run only ruff, import-linter and mypy"
 	@echo "make format       format the code and apply ruff's fixes"
@@ -87,6 +88,10 @@ peers:
 	scripts/install-peers.sh
 	scripts/install-from-conda.sh
 
+.PHONY: wine
+wine:
+	scripts/install-peers.sh wine wine64
+
 .PHONY: compile
 compile: $(VENV)/.stamp-compile
 	@$(BIN)/quorate compile
@@ -126,7 +131,7 @@ soak:
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going soak-tests campaigns mutants crash leader-stability SEEDS=$(SOAK_SEEDS)
 
 .PHONY: soak-tests
-soak-tests: $(VENV)/.stamp-integration compile compile-simulator
+soak-tests: $(VENV)/.stamp-integration compile compile-simulator $(if $(CI),wine)
 	$(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'soak or hypothesis' --hypothesis-profile soak $(ARGS)
 
 .PHONY: leader-stability

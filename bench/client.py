@@ -35,11 +35,11 @@ from harness.cluster import (
     QuorateNodes,
     ZooKeeperCluster,
     exit_on_error,
-    find_free_ports,
     stop_process,
     wait_for_modes,
 )
 from harness.etcd_cluster import EtcdCluster, etcd_mode
+from quorate.net.port_reservation import PortReservation
 
 VENV_CACHE_DIR = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-bench-clients"
 ENVIRONMENTS = {
@@ -69,7 +69,8 @@ class RedisServer:
         program = shutil.which("redis-server")
         if program is None:
             raise MissingSoftwareError("Redis is not installed: scripts/install-peers.sh installs it")
-        port = find_free_ports(1)
+        self._reservation = PortReservation()
+        port = self._reservation.take_block(1)
         self.endpoints = [f"127.0.0.1:{port}"]
         data_dir = directory / self.name
         data_dir.mkdir()

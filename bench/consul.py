@@ -38,12 +38,12 @@ from harness.cluster import (
     QuorateNodes,
     cpu_seconds,
     exit_on_error,
-    find_free_ports,
     stop_process,
     wait_idle,
 )
 from harness.consul_cluster import MANAGEMENT_TOKEN, MAX_CONNECTIONS, ConsulCluster, call, consul_mode
 from harness.report import memory_mib
+from quorate.net.port_reservation import PortReservation
 from quorate.services.consul.agent import protocol
 from quorate.services.consul.client_agent.servers import Call, ServerPool, decode_response, token_header
 
@@ -202,7 +202,8 @@ def measure_agents(directory: Path, options: argparse.Namespace) -> bool:
     settings = f'[consul]\nacl_enabled = true\nacl_management_token = "{MANAGEMENT_TOKEN}"\n'
     with QuorateNodes(directory, 3, "consul", consul_mode, lambda _: settings) as nodes:
         leader = next(endpoint for endpoint, mode in nodes.modes().items() if mode == "leader")
-        port = find_free_ports(2)
+        reservation = PortReservation()
+        port = reservation.take_block(2)
         check = {"http": f"http://127.0.0.1:{port}/v1/agent/version", "interval": "2s"}
         config = {
             "retry_join": nodes.endpoints,

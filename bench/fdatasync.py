@@ -22,6 +22,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from quorate.storage.disk import fsync
+
 FILE_BYTES = 64 << 20
 CALLBACKS_PER_ITERATION = 50
 SLOW_DISK_DELAY_S = 0.020
@@ -130,7 +132,7 @@ class SyncProcess:
 
 
 def sync(fd: int, extra_delay_s: float) -> None:
-    os.fdatasync(fd)
+    fsync.sync_data(fd)
     if extra_delay_s:
         time.sleep(extra_delay_s)
 

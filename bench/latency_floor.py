@@ -29,6 +29,8 @@ from typing import cast
 
 import uvloop
 
+from quorate.storage.disk import fsync
+
 REQUEST = bytes(160)
 REPLY = bytes(95)
 RECORD = bytes(216)
@@ -51,7 +53,7 @@ def make_sync(file: Path | None) -> Sync:
     def sync() -> None:
         nonlocal offset
         os.pwrite(fd, RECORD, offset)
-        os.fdatasync(fd)
+        fsync.sync_data(fd)
         offset = (offset + len(RECORD)) % (FILE_BYTES - len(RECORD))
 
     return sync

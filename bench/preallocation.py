@@ -21,6 +21,8 @@ import time
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 
+from quorate.storage.disk import fsync
+
 SEGMENT_BYTES = 16 << 20
 ZERO_AHEAD_BYTES = {"zeros ahead, 64 KiB": 64 << 10, "zeros ahead, 256 KiB": 256 << 10, "zeros ahead, 1 MiB": 1 << 20}
 STRATEGIES = ("nothing", "reserved", *ZERO_AHEAD_BYTES, "zeros")
@@ -33,7 +35,7 @@ def open_segment(strategy: str, directory: str) -> int:
         fd = os.dup(file.fileno())
     os.unlink(file.name)
     if strategy != "nothing":
-        os.posix_fallocate(fd, 0, SEGMENT_BYTES)
+        fsync.preallocate(fd, SEGMENT_BYTES)
     if strategy == "zeros":
         os.pwrite(fd, bytes(SEGMENT_BYTES), 0)
     os.fsync(fd)
@@ -55,7 +57,7 @@ def measure_appends(strategy: str, block_bytes: int, directory: str, seconds: fl
         if ahead_bytes and offset > zeroed_until:
             os.pwrite(segment, bytes(ahead_bytes), offset)
             zeroed_until = offset + ahead_bytes
-        os.fdatasync(segment)
+        fsync.sync_data(segment)
         durations_s.append(time.perf_counter() - started_s)
     barrier.wait()
     return durations_s

@@ -13,7 +13,8 @@ SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || echo 1577836800)
 # Print one interpreter per version that has header files. The system Python comes first, as in the Makefile.
 interpreters() {
   local known=' ' python version
-  for python in ${PYTHONS:-/usr/bin/python3.?? /usr/local/bin/python3.?? "${PYENV_ROOT:-$HOME/.pyenv}"/versions/*/bin/python3.??}; do
+  for python in ${PYTHONS:-/usr/bin/python3.?? /usr/local/bin/python3.?? /opt/homebrew/bin/python3.?? \
+    "${PYENV_ROOT:-$HOME/.pyenv}"/versions/*/bin/python3.??}; do
     version=$("$python" -c 'if True:
       import ensurepip, os, sys, sysconfig
       header = os.path.join(sysconfig.get_path("include"), "Python.h")
@@ -53,7 +54,7 @@ pythons=$(interpreters)
 first=$(head -n 1 <<<"$pythons")
 tools=$work/tools/bin
 "$first" -m venv "$work/tools"
-"$tools/pip" install 'hatchling>=1.27' auditwheel patchelf
+"$tools/pip" install 'hatchling>=1.27' {auditwheel,patchelf}'; sys_platform == "linux"'
 
 # Build all wheels from the sdist, so that they contain the same source even if the checkout changes meanwhile.
 build "$tools/python" sdist .

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import sys
 import threading
 import time
 import uuid
@@ -39,7 +40,11 @@ async def load_quorate(endpoint: str, callers: int, seconds: float) -> LatencySt
 
 
 def load_dbos(url: str, callers: int, seconds: float) -> LatencyStats:
-    count, context = min(len(os.sched_getaffinity(0)), callers), multiprocessing.get_context("spawn")
+    if sys.platform == "linux":
+        cpus = len(os.sched_getaffinity(0))
+    else:
+        cpus = os.cpu_count() or 1
+    count, context = min(cpus, callers), multiprocessing.get_context("spawn")
     with context.Manager() as manager, ProcessPoolExecutor(count, context) as pool:
         launching, ready = manager.Lock(), manager.Barrier(count)
         shares = [len(range(first, callers, count)) for first in range(count)]

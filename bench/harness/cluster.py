@@ -8,7 +8,6 @@ processes and stop them by process ID. Both systems sync before they acknowledge
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 import shutil
@@ -23,6 +22,8 @@ from pathlib import Path
 from typing import Any, Protocol, TypeAlias
 
 import msgspec
+
+from quorate.net.port_reservation import PortReservation
 
 BENCH_DIR = Path(__file__).parents[1]
 JAR_DIR = Path("/usr/share/java")
@@ -112,23 +113,6 @@ class ZkLoadGenerator:
 
 
 # --- Querying nodes ----------------------------------------------------------------------------
-
-
-def find_free_ports(count: int, offsets: Sequence[int] = (0,)) -> int:
-    """Return a port P such that P + offset + i is free for every offset and every i below `count`."""
-    # Start from a port based on the process ID, so that concurrent benchmarks probe different ports.
-    for base_port in itertools.count(21_810 + 10 * (os.getpid() % 80), 10):
-        with contextlib.ExitStack() as stack:
-            try:
-                for offset in offsets:
-                    for i in range(count):
-                        probe = stack.enter_context(socket.socket())
-                        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                        probe.bind(("127.0.0.1", base_port + offset + i))
-            except OSError:
-                continue
-            return base_port
-    raise AssertionError("unreachable")
 
 
 def send_four_letter_word(endpoint: str, word: str) -> str:
@@ -297,7 +281,8 @@ class ZooKeeperCluster:
         if self._java is None or not (JAR_DIR / "zookeeper.jar").exists():
             raise MissingSoftwareError("ZooKeeper or Java is not installed: scripts/install-peers.sh installs them")
         self._directory = directory
-        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self._reservation = PortReservation()
+        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
         self._ports = [base_port + i for i in range(nodes)]
         self.endpoints = [f"127.0.0.1:{port}" for port in self._ports]
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -397,7 +382,10 @@ class QuorateNodes:
         """The interpreter's arguments that run the `quorate` command."""
         self._get_mode = get_mode
         member_offset = PROXY_PORT_OFFSET if is_proxied else PEER_PORT_OFFSET
-        base_port = find_free_ports(nodes, [*{0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, DNS_PORT_OFFSET, member_offset}])
+        self._reservation = PortReservation()
+        base_port = self._reservation.take_block(
+            nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, DNS_PORT_OFFSET, member_offset)
+        )
         self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
         self.proxy_routes = {base_port + member_offset + i: base_port + PEER_PORT_OFFSET + i for i in range(nodes)}
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -478,7 +466,8 @@ class QuorateCluster:
         self._output = directory / "quorate-up.log"
         self._nodes = nodes
         self._arguments = arguments
-        self._base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self._reservation = PortReservation()
+        self._base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
         self.endpoints = [f"127.0.0.1:{self._base_port + i}" for i in range(nodes)]
         self._process: subprocess.Popen[bytes] | None = None
 

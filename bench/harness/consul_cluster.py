@@ -16,10 +16,10 @@ from harness.cluster import (
     PEER_PORT_OFFSET,
     BenchmarkError,
     MissingSoftwareError,
-    find_free_ports,
     stop_process,
     wait_for_modes,
 )
+from quorate.net.port_reservation import PortReservation
 
 MAX_CONNECTIONS = 100_000
 MANAGEMENT_TOKEN = "11111111-2222-3333-4444-555555555555"
@@ -61,7 +61,8 @@ class ConsulCluster:
             raise MissingSoftwareError("Consul is not installed: scripts/install-from-conda.sh installs it")
         self._program = program
         self._directory = directory
-        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self._reservation = PortReservation()
+        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
         self._ports = [base_port + i for i in range(nodes)]
         self.endpoints = [f"127.0.0.1:{port}" for port in self._ports]
         self.processes: list[subprocess.Popen[bytes]] = []

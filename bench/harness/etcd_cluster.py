@@ -21,10 +21,10 @@ from harness.cluster import (
     CA_ENV_VAR,
     BenchmarkError,
     MissingSoftwareError,
-    find_free_ports,
     stop_process,
     wait_for_modes,
 )
+from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.etcd import etcd_pb2 as pb
 
 PEER_PORT_OFFSET = 1000
@@ -124,7 +124,8 @@ class EtcdCluster:
         program = shutil.which("etcd")
         if program is None:
             raise MissingSoftwareError("etcd is not installed: scripts/install-peers.sh installs it")
-        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET))
+        self._reservation = PortReservation()
+        base_port = self._reservation.take_block(nodes, (0, PEER_PORT_OFFSET))
         self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
         scheme = "http" if certificates is None else "https"
         peers = [f"{scheme}://127.0.0.1:{base_port + PEER_PORT_OFFSET + i}" for i in range(nodes)]

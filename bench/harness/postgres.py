@@ -8,7 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.cluster import BenchmarkError, MissingSoftwareError, find_free_ports
+from harness.cluster import BenchmarkError, MissingSoftwareError
+from quorate.net.port_reservation import PortReservation
 
 BIN_DIRS = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
 SETTINGS = """
@@ -33,7 +34,8 @@ class PostgresPair:
             )
         self._bin_dir = BIN_DIRS[-1]
         self._directory = directory / "postgres"
-        self.port = find_free_ports(2)
+        self._reservation = PortReservation()
+        self.port = self._reservation.take_block(2)
         self._user = "postgres" if os.geteuid() == 0 else None
         """The user to run the server as, because PostgreSQL cannot run as root."""
         self.url = f"postgresql://bench@127.0.0.1:{self.port}/postgres"

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from quorate.net.port_reservation import PortReservation
 from tests.support.deploy_metrics import missing_metrics
 from tests.support.doc_pages import run_isolated
-from tests.support.e2e.cluster import READY_TIMEOUT_S, PortReservation, eventually, quorate, succeed
+from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually, quorate, succeed
 from tests.support.e2e.up_command import UpCommand
 from tests.support.programs import require_namespaces
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
+from quorate.net.port_reservation import PortReservation
 from quorate.node.config.address import parse_address, wildcard_mismatch
 from quorate.node.config.config import make_config
-from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually
+from tests.support.e2e.cluster import Cluster, Node, eventually
 from tests.support.etcd.json_client import fetch
 
 

@@ -26,9 +26,10 @@ import pytest
 import quorate
 from quorate.cli.common.ports import BasePorts, reserve_base_port
 from quorate.common.security.ca import CertificateAuthority
+from quorate.net.port_reservation import PortReservation
 from quorate.objects.protocol.messages import POST_TIMEOUT_S
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
-from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.e2e.cluster import eventually
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.up_command import NODES, UpCommand
 from tests.support.paths import ROOT

@@ -15,6 +15,7 @@ import click
 
 from quorate._version import __version__
 from quorate.cli.common.errors import EXIT_INTERRUPTED, CliError
+from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.format_version import UnknownFormatError
 
 SECTIONS = MappingProxyType(
@@ -39,6 +40,8 @@ SECTIONS = MappingProxyType(
 )
 """Maps each help heading to its commands, in display order."""
 COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
+WINDOWS_COMMANDS = ("get", "put", "delete", "ls", "watch", "unlock", "lab")
+"""The commands that also run on Windows. The others only show their help there."""
 
 _SUBPACKAGES = MappingProxyType(
     {
@@ -71,9 +74,9 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve a command name, suggesting a close match if it is misspelled.
+        """Resolve a command name, suggesting a close match if it is misspelled, and WSL if it cannot run here.
 
-        Click cannot suggest one itself, because the commands are not registered with the group.
+        Click cannot suggest a match itself, because the commands are not registered with the group.
         """
         if (
             not ctx.resilient_parsing
@@ -81,6 +84,10 @@ class LazyGroup(click.Group):
             and suggestions[0] != args[0]
         ):
             ctx.fail(f"No such command '{args[0]}'. Did you mean '{suggestions[0]}'?")
+        if not (IS_POSIX or ctx.resilient_parsing) and args[0] in COMMANDS and args[0] not in WINDOWS_COMMANDS:
+            options = args[: args.index("--")] if "--" in args else args
+            if not any(name in options for name in ctx.help_option_names):
+                raise CliError(f"`quorate {args[0]}` {NEEDS_POSIX}")
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

@@ -5,4 +5,5 @@
 - `serialization` encodes the values of user-defined classes.
 - `cron` computes the times of cron schedules.
 - `compilation` builds and loads the optional mypyc extensions.
+- `platforms` tells whether the system has POSIX features. The other parts may import it.
 """

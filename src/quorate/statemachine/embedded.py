@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quorate.net.port_reservation import loopback_ports
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.replicated import AsyncReplicated
 
@@ -63,19 +63,3 @@ async def embedded_cluster(
             yield cluster
         finally:
             await asyncio.gather(*(node.stop() for node in cluster))
-
-
-@contextmanager
-def loopback_ports(count: int) -> Iterator[list[int]]:
-    """Reserve `count` free ports on 127.0.0.1 for the duration of the context.
-
-    Listeners that set `SO_REUSEADDR`, as asyncio's do, can bind to them. The kernel does not assign them to other
-    sockets.
-    """
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for sock in sockets:
-            sock.bind(("127.0.0.1", 0))
-            # Set the option after binding, so that the port was really free and stays reserved against binds to port 0.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        yield [sock.getsockname()[1] for sock in sockets]

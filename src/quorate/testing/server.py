@@ -94,7 +94,7 @@ class Server:
 
         Args:
             data_dir: Directory for durable data, which only one server can use at a time. `None` keeps the data in
-                memory.
+                memory, and is the only choice on Windows.
             port: Port for `quorate.Client` and etcd clients. 0 picks a free port.
             zookeeper_port: Port for ZooKeeper clients. 0 picks a free port.
             consul_port: Port for Consul clients. 0 picks a free port.

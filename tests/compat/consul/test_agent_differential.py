@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from quorate.net.port_reservation import PortReservation
 from tests.support.consul.client_agents import client_agent
 from tests.support.consul.differential import Comparison, Outcome, Side
 from tests.support.consul.random_requests import (
@@ -33,7 +34,7 @@ from tests.support.consul.random_requests import (
     put,
 )
 from tests.support.consul.servers import PATIENT_GOSSIP, Agent, Response, background, quorate_server, reference_server
-from tests.support.e2e.cluster import READY_TIMEOUT_S, PortReservation, eventually, pause
+from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually, pause
 from tests.support.marks import soak
 from tests.support.programs import require_program
 

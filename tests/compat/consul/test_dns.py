@@ -14,8 +14,9 @@ import dns.message
 import dns.query
 import pytest
 
+from quorate.net.port_reservation import PortReservation
 from tests.support.consul.servers import Agent, agent_of, background, quorate_server
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, PortReservation, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually
 from tests.support.programs import require_program
 
 pytestmark = pytest.mark.processes

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.cluster import PortReservation
+from quorate.net.port_reservation import PortReservation
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.zookeeper.reference_server import SUPER_CREDENTIALS, SUPER_DIGEST, reference_servers
 

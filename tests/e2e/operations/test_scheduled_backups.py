@@ -19,10 +19,11 @@ from typing import Any
 
 import pytest
 
+from quorate.net.port_reservation import PortReservation
 from quorate.node.backup.destination import Job, run_job
 from quorate.storage.backup import BackupEncoder, BackupHeader, BackupReceiver
 from tests.support.deploy_metrics import DEPLOY
-from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually, fail, pause, quorate, succeed
+from tests.support.e2e.cluster import Cluster, Node, eventually, fail, pause, quorate, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.programs import require_modules, require_program
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from tests.support.e2e.cluster import PortReservation
+from quorate.net.port_reservation import PortReservation
 from tests.support.installation.container_builder import build_image
 from tests.support.paths import ROOT
 from tests.support.programs import require_program

@@ -1,9 +1,11 @@
-"""Tests that nodes write durably when Python has neither `fdatasync` nor `posix_fallocate`, as on macOS."""
+"""Tests a cluster, the storage and the build scripts against the known differences of macOS."""
 
 from __future__ import annotations
 
 import errno
 import os
+import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,38 +13,66 @@ from pathlib import Path
 import pytest
 
 from quorate.storage.disk import fsync
-from tests.support.installation import smoke_check
+from tests.support.installation import macos_imitation
+from tests.support.paths import ROOT
 
-MACOS_EMULATION_SCRIPT = """
-import fcntl, os, sys
-del os.fdatasync, os.posix_fallocate
-real, fcntl.F_FULLFSYNC = fcntl.fcntl, 51
-def full_sync(descriptor, command, argument=0):
-    if command != fcntl.F_FULLFSYNC:
-        return real(descriptor, command, argument)
-    print("full sync of", os.readlink(f"/proc/self/fd/{descriptor}"), file=sys.stderr, flush=True)
-    os.fsync(descriptor)
-fcntl.fcntl = full_sync
-from quorate.__main__ import run
-run()
+COUNTER = """
+import quorate
+
+class Counter(quorate.Object):
+    value: int = 0
+
+    def add(self) -> int:
+        self.value += 1
+        return self.value
 """
+
+RESTART_A_NODE = """
+import quorate
+from counter import Counter
+from quorate.testing.cluster import Cluster
+
+with Cluster(objects="counter.py") as cluster, quorate.Objects(cluster.objects, timeout=120) as objects:
+    assert objects.call(Counter.add, "a") == 1
+    cluster.start(cluster.kill_leader("objects"))
+    cluster.wait_ready()
+    assert objects.call(Counter.add, "a") == 2
+"""
+
+NEWER_THAN_MAKE_3_81 = (
+    r"^\.(SHELLFLAGS|ONESHELL|RECIPEPREFIX)|^\w+ *(!=|::=)|^undefine|\$\((file|let) |&:|--output-sync"
+)
+NEWER_THAN_BASH_3_2 = (
+    r"\b(mapfile|readarray|coproc|globstar|wait -n)\b|(declare|local) -[Agn]|\|&|&>>|;&|\[\[ -v|\$\{\w+(\^|,|@|\[-)"
+)
 
 
 @pytest.mark.integration
 @pytest.mark.processes
-def test_node_uses_full_fsync_and_restarts_on_macos() -> None:
-    command = [sys.executable, smoke_check.__file__, MACOS_EMULATION_SCRIPT]
-    result = subprocess.run(command, capture_output=True, text=True)
-    assert result.returncode == 0, result.stderr
+@pytest.mark.skipif(sys.platform != "linux", reason="imitates macOS on Linux")
+def test_cluster_uses_full_fsync_and_restarts_a_node(tmp_path: Path) -> None:
+    shutil.copy(macos_imitation.__file__, tmp_path / "sitecustomize.py")
+    (tmp_path / "counter.py").write_text(COUNTER)
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", RESTART_A_NODE], cwd=tmp_path, env=environment, check=True)
     for synced_path in ("/log/0000000000000001.segment", "/log/0000000000000002.segment", "/log\n", "/identity.json"):
-        assert any(
-            line.startswith("full sync of") and synced_path in f"{line}\n" for line in result.stderr.splitlines()
-        ), synced_path
+        assert synced_path in (tmp_path / "full-syncs").read_text()
+
+
+def test_no_module_bypasses_full_fsync() -> None:
+    files = (ROOT / "src").rglob("*.py")
+    assert [file.name for file in files if re.search(rb"os\.f(data)?sync\b", file.read_bytes())] == ["fsync.py"]
+
+
+def test_build_scripts_avoid_features_of_newer_make_and_bash() -> None:
+    assert not re.search(NEWER_THAN_MAKE_3_81, (ROOT / "Makefile").read_text(), re.MULTILINE)
+    for script in (ROOT / "Makefile", ROOT / ".ci/run", *ROOT.glob("scripts/*.sh")):
+        assert not re.search(NEWER_THAN_BASH_3_2, script.read_text()), script
 
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.delattr("os.posix_fallocate")
+    monkeypatch.delattr("os.posix_fallocate", raising=False)
     file = tmp_path / "file"
     file.write_bytes(b"abc")
     return file

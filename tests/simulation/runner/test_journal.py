@@ -32,7 +32,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_journal_that_was_cut_at_any_byte_resumes(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.fsync", lambda _: None)
+    monkeypatch.setattr("quorate.storage.disk.fsync.sync", lambda _: None)
     content = path.read_bytes()
     for size in range(len(content) + 1):
         path.write_bytes(content[:size])

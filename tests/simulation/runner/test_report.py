@@ -136,6 +136,7 @@ def test_recording_reports_unwritable_file(tmp_path: Path) -> None:
     assert recorded.diagram
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_recording_reports_full_disk_and_writes_other_file(tmp_path: Path) -> None:
     page = tmp_path / "run.html"
     recorded = record_run(run_passing, RecordingOptions(Plan(seed=7), "", 100, Path("/dev/full"), page))

@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from quorate.net.port_reservation import PortReservation
 from tests.support.consul.servers import Agent
-from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.e2e.cluster import eventually
 
 
 class AgentProcess:

@@ -11,7 +11,8 @@ from http.client import HTTPConnection, HTTPException, HTTPMessage
 from pathlib import Path
 from typing import Any
 
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, PortReservation, eventually
+from quorate.net.port_reservation import PortReservation
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually
 from tests.support.programs import require_program
 
 PATIENT_GOSSIP = {"probe_interval": "60s", "probe_timeout": "30s"}

@@ -12,9 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -30,6 +28,7 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.retry import KazooRetry
 
+from quorate.net.port_reservation import PortReservation
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.services.registry import listeners_of
 
@@ -65,44 +64,6 @@ def eventually(
         elapsed_s = time.monotonic() - start_s
         assert elapsed_s < within_s, f"timed out after {within_s:g} s waiting until: {description}"
         pause(every_s or min(0.02 + elapsed_s / 10, 0.1))
-
-
-class PortReservation:
-    """Reserves free ports on 127.0.0.1 so that other reservations cannot take them until `release`.
-
-    A port is free if it can be bound without SO_REUSEADDR. The socket stays bound without listening, and SO_REUSEADDR
-    is set afterwards so that a node can still listen on the port. The ports are below the kernel's ephemeral port
-    range.
-    """
-
-    def __init__(self) -> None:
-        self._sockets: list[socket.socket] = []
-
-    def take(self, count: int) -> list[int]:
-        """Reserve and return `count` more ports."""
-        return [self.take_block(1) for _ in range(count)]
-
-    def take_block(self, count: int, offsets: Sequence[int] = (0,)) -> int:
-        """Reserve `count` consecutive ports at each of the `offsets` from a first port, and return that port."""
-        while True:
-            first = random.randrange(10_000, 32_000 - max(offsets) - count)
-            if all(self._try_reserve(first + offset + index) for offset in offsets for index in range(count)):
-                return first
-
-    def _try_reserve(self, port: int) -> bool:
-        sock = socket.socket()
-        try:
-            sock.bind(("127.0.0.1", port))
-        except OSError:
-            sock.close()
-            return False
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._sockets.append(sock)
-        return True
-
-    def release(self) -> None:
-        for sock in self._sockets:
-            sock.close()
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,8 @@ from typing import Any, Final
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tests.support.e2e.cluster import PortReservation, eventually
+from quorate.net.port_reservation import PortReservation
+from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 
 TIMEOUT_S: Final = 300.0

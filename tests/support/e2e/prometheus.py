@@ -11,8 +11,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from quorate.net.port_reservation import PortReservation
 from tests.support.deploy_metrics import DEPLOY
-from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 
 SPEEDUP: Final = 10

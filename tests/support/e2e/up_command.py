@@ -11,7 +11,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
-from tests.support.e2e.cluster import PROTOCOL, READY_TIMEOUT_S, PortReservation, eventually
+from quorate.net.port_reservation import PortReservation
+from tests.support.e2e.cluster import PROTOCOL, READY_TIMEOUT_S, eventually
 
 NODES = 3
 UP_LISTENERS: Final = ("zookeeper", "etcd", "peer", "admin", "consul", "dns")

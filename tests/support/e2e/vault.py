@@ -11,7 +11,8 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from tests.support.e2e.cluster import PortReservation, eventually
+from quorate.net.port_reservation import PortReservation
+from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 
 TIMEOUT_S = 120

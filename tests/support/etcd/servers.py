@@ -19,7 +19,8 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Protocol
 
-from tests.support.e2e.cluster import Cluster, PortReservation, eventually
+from quorate.net.port_reservation import PortReservation
+from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.programs import require_program
 
 LOG_TAIL_CHARACTERS = 4000

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
     AUTH_XID,
@@ -32,7 +33,6 @@ from quorate.net.wire.zookeeper.protocol import (
     pack_multi,
 )
 from quorate.services.zookeeper.store.store import ZooKeeperStore
-from tests.support.e2e.cluster import PortReservation
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR
 

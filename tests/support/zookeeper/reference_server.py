@@ -11,7 +11,8 @@ from pathlib import Path
 
 from kazoo.security import make_digest_acl_credential
 
-from tests.support.e2e.cluster import PortReservation, eventually
+from quorate.net.port_reservation import PortReservation
+from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 
 JAR = Path("/usr/share/java/zookeeper.jar")

@@ -16,7 +16,6 @@ removal and a cluster never starts with half of its data missing.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import re
@@ -29,6 +28,7 @@ from pathlib import Path
 
 from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FILE
 from quorate.cli.common.errors import CliError
+from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.node.config.config import (
     MAX_MEMBERS,
@@ -39,6 +39,9 @@ from quorate.node.config.config import (
 from quorate.node.config.protocols import check_quorums, format_protocols, parse_protocols
 from quorate.services.registry import DEFAULT_SERVICES, listeners_of
 from quorate.storage.disk.fsync import create_private, sync, sync_directory
+
+if IS_POSIX:
+    import fcntl
 
 FORMAT_VERSION = 3
 METADATA_FILE = "cluster.toml"

@@ -6,6 +6,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+from quorate.common.platforms import IS_POSIX
+
 DEFAULT_DATA_DIR: Final = Path("quorate-data")
 """The default data directory of `quorate up`."""
 OPERATORS_FILE: Final = "operators"
@@ -25,6 +27,8 @@ def local_cluster_dir() -> Path:
 
 
 def _is_holder_running(lock_file: Path) -> bool:
+    if not IS_POSIX:
+        return False  # No cluster runs on Windows, and signal 0 is Ctrl-C there.
     # Testing the lock itself would take it for a moment, and could make a cluster fail to start.
     try:
         os.kill(int(lock_file.read_text()), 0)

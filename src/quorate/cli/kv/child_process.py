@@ -24,10 +24,7 @@ the TTL remain on the server when the two signals are sent.
 """
 UPDATES_PER_TTL: Final = 20
 
-FORWARDED_SIGNALS: Final = (
-    *(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT),
-    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
-)
+FORWARDED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH", "SIGTSTP")
 
 
 class ChildProcess:
@@ -49,9 +46,8 @@ class ChildProcess:
         self._tty_fd: int | None = None
         with contextlib.suppress(OSError):
             self._tty_fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
-        self._handled_signals = [
-            signum for signum in (*FORWARDED_SIGNALS, signal.SIGTSTP) if signal.getsignal(signum) != signal.SIG_IGN
-        ]
+        signums = [signal.Signals[name] for name in FORWARDED_SIGNALS]
+        self._handled_signals = [signum for signum in signums if signal.getsignal(signum) != signal.SIG_IGN]
         """Ignored signals, such as SIGHUP under nohup, get no handler, so the command ignores them too."""
         for signum in self._handled_signals:
             self._loop.add_signal_handler(signum, self._on_signal, signum)

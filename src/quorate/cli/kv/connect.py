@@ -24,6 +24,7 @@ import click
 from quorate.cli.common.credentials import certificate_options
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CliError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
+from quorate.common.platforms import IS_POSIX
 
 if TYPE_CHECKING:
     import ssl
@@ -284,6 +285,6 @@ def exit_with_signal(signum: int, *, group: bool = False) -> NoReturn:
     signal.signal(signum, signal.SIG_DFL)
     if group:
         os.killpg(0, signum)
-    else:
+    elif IS_POSIX:  # On Windows, the signal's number would become the exit code.
         os.kill(os.getpid(), signum)
     raise SystemExit(128 + signum)

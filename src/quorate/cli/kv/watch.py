@@ -15,6 +15,7 @@ from quorate.cli.kv.connect import EXIT_CODES_HELP, ConnectionConfig, cluster_op
 from quorate.cli.kv.output import encode_key, entry_to_dict, escape_line, text_or_base64, to_json, write_line
 from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.shared.values import Change
+from quorate.common.platforms import IS_POSIX
 
 if TYPE_CHECKING:
     from quorate.cli.kv.connect import KeyValueClient
@@ -75,7 +76,10 @@ def _interrupt_on_broken_pipe() -> CancelScope:
     """
     scope = CancelScope(lambda: BrokenPipeError(errno.EPIPE, "the output pipe was closed"))
     stdout_fd = sys.stdout.fileno()
-    if stat.S_ISFIFO(os.fstat(stdout_fd).st_mode):
+    status = os.fstat(stdout_fd)
+    # Windows cannot poll a pipe. On macOS, the write end of a named pipe is readable whenever it holds unread data.
+    can_poll = IS_POSIX and (status.st_nlink == 0 or sys.platform != "darwin")
+    if can_poll and stat.S_ISFIFO(status.st_mode):
         loop = asyncio.get_running_loop()
 
         def on_pipe_closed() -> None:

@@ -24,8 +24,8 @@ _DEADLINES: Final = Struct("dd")
 machine share.
 """
 _IGNORED_SIGNALS: Final = (
-    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGPIPE, signal.SIGUSR1, signal.SIGUSR2),
-    *(signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGALRM, signal.SIGWINCH),
+    *("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGPIPE", "SIGUSR1", "SIGUSR2"),
+    *("SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGALRM", "SIGWINCH"),
 )
 """The watchdog ignores these signals, because signals sent to the group are meant for the command."""
 
@@ -62,7 +62,7 @@ class Watchdog:
 
     def send_signal(self, signum: int) -> None:
         """Send a signal to the command and its children."""
-        with contextlib.suppress(ProcessLookupError):
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left.
             os.killpg(self.pgid, signum)
 
     def is_alive(self) -> bool:
@@ -82,8 +82,8 @@ def _run_watchdog(read_fd: int) -> NoReturn:
     """Run the main loop of the watchdog process, reading deadlines from `read_fd`."""
     with contextlib.suppress(PermissionError):
         os.setpgid(0, 0)
-    for signum in _IGNORED_SIGNALS:
-        signal.signal(signum, signal.SIG_IGN)
+    for name in _IGNORED_SIGNALS:
+        signal.signal(signal.Signals[name], signal.SIG_IGN)
     for fd in range(3):
         os.close(fd)  # readers of the command's output must not wait for the watchdog
     with contextlib.suppress(OSError), open("/proc/self/comm", "w") as comm_file:

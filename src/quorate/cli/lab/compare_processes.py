@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import socket
 import statistics
 import sys
 import tempfile
@@ -30,6 +29,7 @@ from quorate.lab.comparison.profiles import parse_variant
 from quorate.lab.comparison.testbed import put_request, range_request
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError, NotSentError
+from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import make_config
@@ -302,7 +302,8 @@ def _applied_index(status: NodeStatus) -> int:
 @contextlib.asynccontextmanager
 async def run_cluster(protocol: str, directory: Path) -> AsyncIterator[_BenchmarkCluster]:
     """Start a cluster in a new directory and yield it once it has a leader. Stop all of its processes on exit."""
-    ports = free_ports(3 * REAL_NODE_COUNT)
+    reservation = PortReservation()
+    ports = reservation.take(3 * REAL_NODE_COUNT)
     clients, peers, admins = (
         tuple(Address(HOST, port) for port in ports[start : start + REAL_NODE_COUNT])
         for start in range(0, 3 * REAL_NODE_COUNT, REAL_NODE_COUNT)
@@ -332,17 +333,9 @@ async def run_cluster(protocol: str, directory: Path) -> AsyncIterator[_Benchmar
     finally:
         supervisor.stop()
         await supervisor_task
+        reservation.release()
 
 
 def _make_directory(directory: Path) -> Path:
     directory.mkdir()
     return directory
-
-
-def free_ports(count: int) -> list[int]:
-    """Return `count` ports that are currently free on 127.0.0.1."""
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for sock in sockets:
-            sock.bind((HOST, 0))
-        return [int(sock.getsockname()[1]) for sock in sockets]

@@ -115,7 +115,7 @@ class CodeWatcher:
             try:
                 await process.wait()
             finally:
-                with contextlib.suppress(ProcessLookupError):
+                with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left.
                     os.killpg(process.pid, signal.SIGKILL)
                 await process.wait()
             output.seek(0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import compileall
-import fcntl
 import os
 import shutil
 import subprocess
@@ -22,6 +21,10 @@ from quorate.common.compilation.finder import (
     build_state,
     source_digest,
 )
+from quorate.common.platforms import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 
 class CompilationError(Exception):

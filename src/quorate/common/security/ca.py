@@ -13,7 +13,6 @@ Keys use the P-256 curve, which every client supports and with which a handshake
 from __future__ import annotations
 
 import datetime
-import fcntl
 import ipaddress
 import os
 import re
@@ -27,9 +26,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from quorate.common.platforms import IS_POSIX
 from quorate.common.security.certificate_identity import CertificateIdentity, IdentityKind
 from quorate.common.security.revocation import RevocationList, crl_number, format_serial
 from quorate.common.security.validity import is_issued_by
+
+if IS_POSIX:
+    import fcntl
 
 CA_FILE_STEM: Final = "ca"
 """The CA's files are `ca.pem` and `ca.key`."""

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import resource
 from collections.abc import Collection
 
+from quorate.common.platforms import IS_POSIX
 from quorate.net.tls.server import MAX_PENDING_HANDSHAKES
 from quorate.node.config.config import MAX_CORE_NODES, NodeConfig
 from quorate.services.registry import SERVICES
+
+if IS_POSIX:
+    import resource
 
 _log = logging.getLogger(__name__)
 

@@ -7,15 +7,20 @@ flushing the drive's cache, which requires `F_FULLFSYNC`.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+from quorate.common.platforms import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
+
+_FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None) if IS_POSIX else None
 _UNSUPPORTED_ERRNOS: Final = (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY)
 """The errors that `F_FULLFSYNC` returns on file systems that do not support it, such as network file systems."""
 
@@ -74,7 +79,7 @@ def has_fallocate() -> bool:
 
 def preallocate(fd: int, size: int) -> None:
     """Extend the file to at least `size` bytes, and reserve the disk space for it. Raises `OSError`."""
-    if has_fallocate():
+    if sys.platform != "darwin" and has_fallocate():  # mypy needs the first condition.
         os.posix_fallocate(fd, 0, size)
         return
     original_size = end = os.fstat(fd).st_size

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,8 +17,12 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.storage.disk import fsync
 from quorate.storage.disk.api import DiskFullError
+
+if IS_POSIX:
+    import fcntl
 
 LOCK_FILE_NAME = "lock"
 _FD_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE)
@@ -134,14 +138,14 @@ def _run_and_close(operation: Callable[[int], None], fd: int) -> None:
 
 def _has_no_other_descriptor(fd: int) -> bool:
     """Return whether a write lease proves that the file is not open elsewhere, for example to be sent to a peer."""
-    try:
-        # If another process opens the file meanwhile, the kernel sends a signal, and the default one is fatal.
-        fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except (OSError, AttributeError):
-        return False
-    return True
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):
+            # If another process opens the file meanwhile, the kernel sends a signal, and the default one is fatal.
+            fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+            return True
+    return False
 
 
 class PosixDisk:
@@ -155,6 +159,8 @@ class PosixDisk:
     """
 
     def __init__(self, root: Path) -> None:
+        if not IS_POSIX:
+            raise OSError(errno.ENOTSUP, f"storing data on disk {NEEDS_POSIX}")
         self._root = root
         root.mkdir(0o700, parents=True, exist_ok=True)
         self._lock_fd = _lock_directory(root)

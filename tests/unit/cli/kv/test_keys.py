@@ -16,6 +16,7 @@ from quorate import Client, Server
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
+from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest
 from quorate.net.wire.zookeeper.protocol import AclEntry
 from tests.support.cli.runner import (
@@ -27,7 +28,7 @@ from tests.support.cli.runner import (
     spawn_cli,
     spawn_in_terminal,
 )
-from tests.support.e2e.cluster import PortReservation, eventually
+from tests.support.e2e.cluster import eventually
 
 
 def test_value_round_trips_unchanged(url: str, tmp_path: Path) -> None:

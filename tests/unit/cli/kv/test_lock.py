@@ -14,6 +14,7 @@ import pytest
 from quorate import Client, Server
 from tests.support.cli.runner import Process, invoke_cli, run_cli, spawn_cli, spawn_in_terminal
 from tests.support.e2e.cluster import eventually
+from tests.support.process_state import process_state
 
 
 @pytest.fixture
@@ -175,11 +176,3 @@ def test_suspending_job_suspends_its_command(server: Server, tmp_path: Path) -> 
         eventually(lambda: process_state(command) == "R", "the command resumes")
         os.kill(command, signal.SIGKILL)
         assert process.wait() == 128 + signal.SIGKILL
-
-
-def process_state(pid: int) -> str:
-    """Return the process state letter that ps(1) shows. Skips the test on systems without /proc."""
-    path = Path(f"/proc/{pid}/stat")
-    if not path.parent.parent.joinpath("self").exists():
-        pytest.skip("NOT TESTED: there is no /proc")
-    return path.read_text().rpartition(") ")[2][0]

@@ -120,7 +120,11 @@ def test_list_faults_prints_one_line_per_fault(simulate: SimulateCommand) -> Non
         ("--duration nan", "nan is not a finite number"),
         ("--trace x --diagram ../{directory}/x", "--trace and --diagram are the same file"),
         ("--plan good.json --trace good.json", "--plan and --trace are the same file"),
-        ("--output /proc", "cannot write to /proc: "),
+        pytest.param(
+            "--output /proc",
+            "cannot write to /proc: ",
+            marks=pytest.mark.skipif(not Path("/proc").exists(), reason="needs /proc"),
+        ),
         ("--plan strange.json", "strange.json: injections[0]: unknown fault 'flood'"),
         ("--plan drawn.json", "drawn.json: faults: unknown fault 'flood'; expected one of: crash, delay, poison"),
         (
@@ -191,6 +195,8 @@ def test_unwritable_output_file_is_an_error(simulate: SimulateCommand) -> None:
     result = simulate("--trace", "taken", "--faults", "none")
     assert result.exit_code == 2
     assert "Error: cannot write taken: Is a directory\n" in result.stderr
+    if not Path("/dev/full").exists():
+        pytest.skip("needs /dev/full")
     result = simulate("--trace", "/dev/full", "--diagram", "run.html", "--faults", "none", "--json")
     assert result.exit_code == 2
     assert json.loads(result.stdout)["write_errors"] == ["cannot write /dev/full: No space left on device"]

@@ -16,6 +16,7 @@ import pytest
 
 from quorate.cli.run.supervisor import MAX_LOG_BYTES, NodeLaunchSpec, Supervisor, tail, trim_log
 from tests.support.e2e.cluster import eventually
+from tests.support.process_state import has_exited
 
 Parameters = ParamSpec("Parameters")
 
@@ -219,18 +220,12 @@ asyncio.run(main())
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as supervisor:
         assert supervisor.stdout is not None
         try:
-            status = Path(f"/proc/{int(supervisor.stdout.readline())}/status")
-            assert status.exists()
+            pid = int(supervisor.stdout.readline())
+            assert not has_exited(pid)
         finally:
             supervisor.kill()
 
-    def has_exited() -> bool:
-        try:
-            return "zombie" in status.read_text()
-        except (FileNotFoundError, ProcessLookupError):
-            return True
-
-    eventually(has_exited, "the node exits with its supervisor")
+    eventually(lambda: has_exited(pid), "the node exits with its supervisor")
 
 
 @async_test

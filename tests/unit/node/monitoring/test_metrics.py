@@ -173,6 +173,7 @@ def test_leadership_transfers_are_counted_by_reason() -> None:
     ) == (1, 0)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_process_metrics_are_exported_only_if_enabled() -> None:
     resident_bytes = MetricsPage(process=True)("process_resident_memory_bytes")
     assert resident_bytes is not None and resident_bytes > 1 << 20

@@ -20,6 +20,7 @@ from quorate.services.consul.store.catalog_rows import CheckDefinition
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
 from tests.support.consul_cluster import Cluster
 from tests.support.event_loops import LoopFactory, run
+from tests.support.process_state import has_exited, process_state
 
 
 async def shell(script: str, **fields: Any) -> Outcome | None:
@@ -40,6 +41,7 @@ async def shell(script: str, **fields: Any) -> Outcome | None:
 def test_exit_code_and_output(script: str, status: str, output: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "secret")
     monkeypatch.setenv("OTHER", "kept")
+    monkeypatch.delattr("os.waitid", raising=False)  # As on macOS before Python 3.13.
     assert run(uvloop.new_event_loop, shell(script, output_max_bytes=8)) == (status, output)
 
 
@@ -47,13 +49,6 @@ def test_exit_code_and_output(script: str, status: str, output: str, monkeypatch
 def test_program_that_cannot_start_is_critical(program: str) -> None:
     outcome = asyncio.run(run_script(CheckDefinition(args=(program,))))
     assert outcome is not None and outcome.status == "critical"
-
-
-def process_state(pid: str) -> str:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().split()[2]
-    except OSError:
-        return "gone"
 
 
 @pytest.mark.parametrize("build", [asyncio.SelectorEventLoop, uvloop.new_event_loop])
@@ -72,7 +67,7 @@ def test_no_process_outlives_a_run(build: LoopFactory, end: str, tmp_path: Path)
             task.cancel()
         else:
             assert await task == (("passing", "") if end == "exit" else ("critical", "Timed out (100ms) running check"))
-        while process_state(pids[0]) != "gone" or process_state(pids[1]) not in ("gone", "Z"):  # noqa: ASYNC110
+        while process_state(pids[0]) != "gone" or not has_exited(pids[1]):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
     run(build, main())

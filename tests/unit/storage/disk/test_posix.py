@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.storage.disk import posix
+from quorate.storage.disk import fsync, posix
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 from quorate.storage.wal.log import WriteAheadLog
@@ -76,7 +76,7 @@ def test_enospc_and_edquot_raise_disk_full_error(
     disk = PosixDisk(tmp_path)
     file = disk.open("file", create=True)
     monkeypatch.setattr(os, "pwrite", fail)
-    monkeypatch.setattr(os, "posix_fallocate", fail)
+    monkeypatch.setattr(os, "posix_fallocate", fail, raising=False)
     with pytest.raises(DiskFullError):
         file.write_at(0, b"x")
     with pytest.raises(DiskFullError):
@@ -181,7 +181,7 @@ def test_removed_file_is_freed_in_steps_only_if_nothing_else_refers_to_it(
 
 def test_sync_and_remove_work_without_free_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced = []
-    sync = os.fdatasync
+    sync = fsync.sync_data
 
     def recording_sync(descriptor: int) -> None:
         synced.append(descriptor)
@@ -191,7 +191,7 @@ def test_sync_and_remove_work_without_free_descriptors(tmp_path: Path, monkeypat
         disk = PosixDisk(tmp_path)
         file = disk.open("file", create=True)
         file.write_at(0, b"abc")
-        monkeypatch.setattr(os, "fdatasync", recording_sync)
+        monkeypatch.setattr(fsync, "sync_data", recording_sync)
         with no_free_descriptor():
             await file.sync_async()
             disk.remove("file")

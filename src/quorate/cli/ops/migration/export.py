@@ -118,7 +118,7 @@ async def _write_lines(sender: RequestSender, classes: Sequence[str], stream: IO
 @contextmanager
 def _complete_file(file: Path, force: bool) -> Iterator[IO[bytes]]:
     """Open a temporary file, which becomes `file` only if the block succeeds."""
-    from quorate.storage.disk.fsync import sync_directory
+    from quorate.storage.disk.fsync import sync, sync_directory
 
     if file.exists() and not file.is_file():
         raise CliError(f"{file} is not a regular file. Omit --output, and redirect the standard output instead.")
@@ -130,7 +130,7 @@ def _complete_file(file: Path, force: bool) -> Iterator[IO[bytes]]:
         with os.fdopen(descriptor, "wb") as stream:
             yield stream
             stream.flush()
-            os.fsync(descriptor)
+            sync(descriptor)
         Path(temporary).replace(file)
         sync_directory(file.parent)
     finally:

@@ -6,19 +6,22 @@ further line holds one run. A line counts only if it ends with a newline, so a t
 
 from __future__ import annotations
 
-import fcntl
 import json
-import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import BinaryIO
 
+from quorate.common.platforms import IS_POSIX
 from quorate.lab.simulation.runner.campaign import Summary
 from quorate.lab.simulation.runner.code_identity import code_identity
 from quorate.lab.simulation.runner.process_pool import DIED
 from quorate.lab.simulation.runtime.plan import Plan
+from quorate.storage.disk import fsync
+
+if IS_POSIX:
+    import fcntl
 
 
 class JournalError(Exception):
@@ -80,7 +83,7 @@ class Journal:
     def _write(self, data: bytes) -> None:
         while data:
             data = data[self._file.write(data) :]
-        os.fsync(self._file.fileno())
+        fsync.sync(self._file.fileno())
 
 
 @contextmanager

@@ -1,7 +1,8 @@
 """Runs the program of a script check once.
 
-The process is polled instead of using asyncio's subprocesses. Those reap it as soon as it exits, after which its ID no
-longer safely names its process group. Polling also bounds the time that a program with endless output costs the agent.
+The process is polled instead of using asyncio's subprocesses. Those reap it in the background, and its ID may be reused
+before its process group is killed. Here, the group is killed in the same step of the event loop that reaps the process.
+Polling also bounds the time that a program with endless output costs the agent.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ async def run_script(definition: CheckDefinition) -> Outcome | None:
         return Outcome(CRITICAL, f"exec: {error}"[:MAX_OUTPUT_BYTES])
     assert process.stdout is not None
     try:
-        return await _wait(process.pid, process.stdout.fileno(), definition)
+        return await _wait(process, process.stdout.fileno(), definition)
     finally:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -56,26 +57,25 @@ def _start(args: tuple[str, ...]) -> subprocess.Popen[bytes]:
     )
 
 
-async def _wait(pid: int, pipe: int, definition: CheckDefinition) -> Outcome:
-    """Collect the end of a process's output until it exits or times out, without reaping it."""
+async def _wait(process: subprocess.Popen[bytes], pipe: int, definition: CheckDefinition) -> Outcome:
+    """Collect the end of a process's output until it exits or times out."""
     loop, timeout_ns = asyncio.get_running_loop(), definition.timeout_ns or DEFAULT_TIMEOUT_NS
     deadline_s = loop.time() + timeout_ns / 1e9
     limit_bytes = min(definition.output_max_bytes or MAX_OUTPUT_BYTES, MAX_KEPT_BYTES)
     os.set_blocking(pipe, False)
-    tail, total_bytes, result = b"", 0, None
-    while result is None and loop.time() < deadline_s:
+    tail, total_bytes, exit_code = b"", 0, None
+    while exit_code is None and loop.time() < deadline_s:
         await asyncio.sleep(POLL_INTERVAL_S)
-        result = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # noqa: ASYNC222 (never blocks)
+        exit_code = process.poll()  # `os.waitid` could avoid reaping it, but macOS lacks that before Python 3.13.
         with suppress(BlockingIOError):
             data = os.read(pipe, READ_BYTES)
             tail, total_bytes = (tail + data)[-limit_bytes:], total_bytes + len(data)
     output = tail.decode(errors="replace")
     if total_bytes > limit_bytes:
         output = f"Captured {limit_bytes} of {total_bytes} bytes\n...\n{output}"
-    if result is None:
+    if exit_code is None:
         message = f"Timed out ({format_duration(timeout_ns)}) running check"
         return Outcome(CRITICAL, f"{message}\n\n{output}" if output else message)
-    exit_code = result.si_status if result.si_code == os.CLD_EXITED else -1
     return Outcome({0: PASSING, 1: WARNING}.get(exit_code, CRITICAL), output)
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import os
-import resource
+import platform
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +24,7 @@ from types import MappingProxyType
 from typing import Final, TypeVar
 
 from quorate._version import __version__
+from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.steps import TURN_WORK
 from quorate.net.listener import BACKLOG
 from quorate.net.wire.admin import GroupStatus
@@ -35,6 +36,9 @@ from quorate.services.zookeeper.server.connection_registry import ConnectionRegi
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import ZooKeeperStore
+
+if IS_POSIX:
+    import resource
 
 PROTOCOL_VERSION: Final = "3.8.0"
 """The ZooKeeper release whose protocol is implemented. Clients use it to decide which features are available."""
@@ -203,10 +207,10 @@ def _mntr(server: ServerView) -> Iterator[str]:
         "global_sessions": totals["sessions"],
         "local_sessions": server.read_only.session_count(),
         "last_zxid": totals["zxid"],
-        # Exclude the descriptor that `listdir` itself opens.
-        "open_file_descriptor_count": len(os.listdir("/dev/fd")) - 1,
-        "max_file_descriptor_count": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
     }
+    if IS_POSIX:  # ZooKeeper also omits these on Windows.
+        metrics["open_file_descriptor_count"] = len(os.listdir("/dev/fd")) - 1  # `listdir` itself opens one.
+        metrics["max_file_descriptor_count"] = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if mode in ("leader", "follower", "observer"):
         metrics["quorum_size"] = len(status.voters)
     if mode == "leader":
@@ -216,10 +220,10 @@ def _mntr(server: ServerView) -> Iterator[str]:
 
 
 def _envi(server: ServerView) -> Iterator[str]:
-    system = os.uname()
+    system = platform.uname()
     yield (
-        f"Environment:\nzookeeper.version={FULL_VERSION}\nhost.name={system.nodename}\n"
-        f"os.name={system.sysname}\nos.arch={system.machine}\nos.version={system.release}\n"
+        f"Environment:\nzookeeper.version={FULL_VERSION}\nhost.name={system.node}\n"
+        f"os.name={system.system}\nos.arch={system.machine}\nos.version={system.release}\n"
     )
 
 
