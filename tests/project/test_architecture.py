@@ -46,7 +46,7 @@ PURE_LIBRARIES = {
         "types",
         "typing",
     ),
-    *("binascii", "unicodedata", "weakref", "zlib", "msgspec", "google_crc32c", "hpack", "google"),  # google.protobuf
+    *("binascii", "unicodedata", "weakref", "zlib", "msgspec", "anycrc", "hpack", "google"),  # google.protobuf
 }
 """External modules that pure modules may import. Apart from `CLOCK_METHODS`, none has a clock, randomness or I/O."""
 
@@ -73,7 +73,12 @@ MUTABLE_CALLS = {
     *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
 }
 
-ALLOWED_MUTABLE_STATE = {("quorate.client.shared.session", "_BY_LEASE"), ("quorate.client.kv.expiry", "_BY_LEASE")}
+ALLOWED_MUTABLE_STATE = {
+    ("quorate.client.shared.session", "_BY_LEASE"),
+    ("quorate.client.kv.expiry", "_BY_LEASE"),
+    ("quorate.client.concurrency.finalizer", "_BY_PROCESS"),
+    ("quorate.net.resolver", "_LOOKUPS"),
+}
 """Allowed process-wide state, as (module, name) pairs. The docstring of each variable gives the reason."""
 
 MAX_PACKAGE_MODULES = 15

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Self, Unpack
 
 from quorate.client.async_client import AsyncClient
+from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.cron import Cron
@@ -81,7 +82,7 @@ class Client(SyncWrapper[AsyncClient]):
     def _recreate(self) -> tuple[AsyncClient, Portal]:
         client, portal = AsyncClient.with_settings(self._settings), Portal()
         # Release the locks at exit even if the program never closes the client.
-        weakref.finalize(self, portal.close, client.close)
+        close_automatically(self, partial(portal.close, client.close))
         return client, portal
 
     def __enter__(self) -> Self:

@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+import sys
 import threading
+import warnings
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
@@ -202,6 +204,7 @@ class Portal:
         if self._closed:
             raise ClientClosed("the client is closed")
         if self._thread is None:
+            _warn_of_unsafe_uwsgi_fork()
             self._thread = LoopThread("quorate")
         elif self._thread.is_current:
             raise RuntimeError(
@@ -259,3 +262,15 @@ class Portal:
             was_closed, self._closed = self._closed, True
         if not was_closed and self._thread is not None:
             self._thread.close(cleanup(), CANCEL_TIMEOUT_S)
+
+
+def _warn_of_unsafe_uwsgi_fork() -> None:
+    """Warn if uWSGI will fork this process without taking the GIL. A worker hangs if any thread holds it just then."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if hasattr(uwsgi, "masterpid") and uwsgi.masterpid() == os.getpid() and "py-call-uwsgi-fork-hooks" not in uwsgi.opt:
+        warnings.warn(
+            "this request starts a thread in uWSGI's master process, which can make a forked worker hang: set the "
+            "uWSGI option lazy-apps or py-call-uwsgi-fork-hooks",
+            RuntimeWarning,
+            stacklevel=1,
+        )

@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 import os
 import ssl
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import (
@@ -29,6 +28,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
+from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.objects.errors import TaskNotFound
@@ -645,7 +645,7 @@ class Objects(SyncWrapper[AsyncObjects]):
 
     def _recreate(self) -> tuple[AsyncObjects, Portal]:
         client, portal = self._make_client(), Portal()
-        weakref.finalize(self, portal.close, client.close)
+        close_automatically(self, partial(portal.close, client.close))
         return client, portal
 
     def __enter__(self) -> Self:

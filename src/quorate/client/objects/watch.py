@@ -148,7 +148,7 @@ class AsyncObjectWatch(Generic[T]):
         self._receiver = receiver
         self._decode = decode
         self._revision: int | None = None
-        weakref.finalize(self, receiver.close)
+        weakref.finalize(self, receiver.close).atexit = False  # An exit handler may still use the watch.
 
     def __aiter__(self) -> Self:
         return self

@@ -19,6 +19,7 @@ import logging
 import ssl
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from quorate.client.zookeeper.connection import PendingRequest, ZooKeeperConnection
@@ -33,6 +34,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.common.runtime.random_source import RandomSource
+from quorate.net.resolver import connect_by_name
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.net.wire.zookeeper.protocol import (
@@ -547,7 +549,7 @@ class ZooKeeperClient:
         started_s = loop.time()
         try:
             async with asyncio.timeout(timeout_s):
-                await loop.create_connection(lambda: connection, host, port, ssl=self._tls)
+                await connect_by_name(partial(loop.create_connection, lambda: connection), (host, port), self._tls)
                 response = await connection.handshake
         except (OSError, UnicodeError, ConnectionLoss) as error:  # a host name such as "a..b" raises UnicodeError
             LOG.debug("cannot connect to %s:%d: %s", host, port, error)

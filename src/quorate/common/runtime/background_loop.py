@@ -74,7 +74,7 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
             greenlet.settrace(tracer)
         current = greenlet.getcurrent()
         tracer.app_state = tracer.loop_states[current] = _AsyncioState.capture()
-        _AsyncioState(None, (None, None)).restore()  # the application may run a loop of its own in another greenlet
+        _AsyncioState(None, None, (None, None)).restore()  # the application may run its own loop in another greenlet
         try:
             super().run_forever()
         finally:
@@ -85,17 +85,25 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
 
 
 class _AsyncioState(NamedTuple):
-    """The running loop and async generator hooks that asyncio keeps per thread, saved across greenlet switches."""
+    """The running loop, task and generator hooks that asyncio keeps per thread, saved across greenlet switches."""
 
     loop: asyncio.AbstractEventLoop | None
+    task: asyncio.Task[Any] | None
+    """Only set since Python 3.14. Earlier versions keep the current task per loop."""
     generator_hooks: tuple[Any, ...]
 
     @classmethod
     def capture(cls) -> _AsyncioState:
-        return cls(asyncio._get_running_loop(), sys.get_asyncgen_hooks())
+        loop = asyncio._get_running_loop()
+        task = asyncio.current_task(loop) if loop is not None and sys.version_info >= (3, 14) else None
+        return cls(loop, task, sys.get_asyncgen_hooks())
 
     def restore(self) -> None:
+        if (task := self.capture().task) is not None:
+            asyncio._leave_task(task.get_loop(), task)
         asyncio._set_running_loop(self.loop)
+        if self.task is not None:
+            asyncio._enter_task(self.task.get_loop(), self.task)
         sys.set_asyncgen_hooks(*self.generator_hooks)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from functools import cache
 from typing import Any, TypeVar
 
 from quorate.common.runtime.background_loop import new_background_loop
@@ -18,8 +20,15 @@ class LoopThread:
 
     def __init__(self, name: str, factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         self.loop = new_background_loop(factory)
-        self._thread = threading.Thread(target=_run_loop, args=[self.loop], name=name, daemon=True)
-        self._thread.start()
+        self._thread: threading.Thread | None = None
+        self._join = start_daemon_thread(name, self._run)
+
+    def _run(self) -> None:
+        self._thread = threading.current_thread()
+        try:
+            self.loop.run_forever()
+        finally:
+            self.loop.close()
 
     @property
     def is_current(self) -> bool:
@@ -48,14 +57,7 @@ class LoopThread:
             shutdown.result(timeout_s)
         finally:
             self.loop.call_soon_threadsafe(self.loop.stop)
-            self._thread.join(timeout_s)
-
-
-def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    try:
-        loop.run_forever()
-    finally:
-        loop.close()
+            self._join(timeout_s)
 
 
 async def _shutdown(cleanup: Coroutine[Any, Any, None] | None) -> None:
@@ -68,3 +70,60 @@ async def _shutdown(cleanup: Coroutine[Any, Any, None] | None) -> None:
     await asyncio.get_running_loop().shutdown_asyncgens()
     if cleanup is None:
         await asyncio.get_running_loop().shutdown_default_executor()
+
+
+def start_daemon_thread(name: str, target: Callable[[], None]) -> Callable[[float | None], object]:
+    """Start a daemon thread, even in an exit handler. Return a function that joins it with a timeout.
+
+    Raises:
+        RuntimeError: The system has no more threads, or the interpreter has already stopped its daemon threads.
+    """
+    if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start.
+        raise RuntimeError("cannot start a thread, because the interpreter has already run its exit handlers")
+    thread = threading.Thread(target=target, name=name, daemon=True)
+    try:
+        thread.start()
+    except RuntimeError as error:
+        if not is_thread_refused_at_exit(error):
+            raise
+        return _start_native_thread(target)
+    return thread.join
+
+
+def is_thread_refused_at_exit(error: RuntimeError) -> bool:
+    """Return whether `error` is Python 3.12's refusal to start a thread in an exit handler.
+
+    Before 3.12.3, it refuses as soon as the main thread has ended (python/cpython#113964). Running threads continue,
+    and both 3.11 and 3.13 allow new ones.
+    """
+    return "new thread at interpreter shutdown" in str(error)
+
+
+def _start_native_thread(target: Callable[[], None]) -> Callable[[float | None], object]:
+    """Start a thread through the stable C API, which Python 3.12 does not restrict. It behaves like a daemon thread."""
+    import ctypes
+
+    started, ended = threading.Event(), threading.Event()
+
+    def run() -> None:
+        started.set()
+        try:
+            target()
+        finally:
+            ended.set()
+
+    prototype = ctypes.PYFUNCTYPE(ctypes.c_long, ctypes.c_void_p, ctypes.py_object)
+    if prototype(("PyThread_start_new_thread", ctypes.pythonapi))(_native_entry_point(), run) == -1:
+        raise RuntimeError("can't start new thread")
+    started.wait()  # Until then, the thread has no reference of its own to `run`.
+    return ended.wait
+
+
+@cache
+def _native_entry_point() -> object:
+    """Return a C function that calls its argument. It is never freed, because a thread may be running it."""
+    import ctypes
+
+    entry_point = ctypes.CFUNCTYPE(None, ctypes.py_object)(lambda run: run())
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(entry_point))
+    return entry_point

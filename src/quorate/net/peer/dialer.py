@@ -4,11 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
-import socket
-import ssl
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -18,12 +13,8 @@ from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, MAX_HANDSHAKE_FRAME
 from quorate.net.peer.handshake import Handshake, NodeTls
 from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello
 from quorate.net.peer.shared_secret_auth import AuthRequest, AuthResponse, ClientAuthenticator
+from quorate.net.resolver import TLS_MISMATCH_ERRORS, connect_to_any, resolve
 from quorate.net.tls.credentials import TlsContext
-
-T = TypeVar("T")
-
-TLS_MISMATCH_ERRORS: Final = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, EOFError)
-"""The errors that a TLS dial raises if the peer uses plaintext or rejects this node's certificate."""
 
 
 def dial_contexts(tls: NodeTls | None) -> tuple[TlsContext | None, ...]:
@@ -83,6 +74,8 @@ async def dial(
 async def _dial_once(
     handshake: Handshake, address: tuple[str, int], to_node: int, purpose: ConnectionPurpose, context: TlsContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
+    # The lookup does not count toward the timeout. While the first name server is down, every lookup takes 5 seconds or
+    # more (etcd-io/etcd#9594), and the system's resolver has its own timeouts.
     ips = await resolve(address[0])
     async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
         reader, writer = await connect_to_any(asyncio.open_connection, ips, address, context)
@@ -100,35 +93,3 @@ async def _dial_once(
     except BaseException:
         writer.transport.abort()
         raise
-
-
-async def resolve(host: str) -> list[str]:
-    """Return the IP addresses of a host. The caller must not count this toward `HANDSHAKE_TIMEOUT_S`.
-
-    While the first name server is down, every lookup takes 5 seconds or more, so no dial would ever succeed
-    (etcd-io/etcd#9594). The system's resolver has its own timeouts, and an abandoned lookup would keep its thread.
-    """
-    with contextlib.suppress(ValueError):
-        ipaddress.ip_address(host)
-        return [host]
-    found = await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    # This only formats the address. Unlike the first field of `sockaddr`, it keeps the interface of a link-local one.
-    return [
-        socket.getnameinfo(cast(Any, sockaddr), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
-        for *_, sockaddr in found
-    ]
-
-
-async def connect_to_any(
-    connect: Callable[..., Awaitable[T]], ips: list[str], address: tuple[str, int], context: TlsContext | None
-) -> T:
-    """Call `connect`, which is like `asyncio.open_connection`, for each IP address of `address` until one accepts."""
-    host, port = address
-    options = {} if context is None else {"ssl": context, "server_hostname": host}
-    for ip in ips[:-1]:
-        try:
-            return await connect(ip, port, **options)
-        except OSError as error:
-            if isinstance(error, TLS_MISMATCH_ERRORS):
-                raise
-    return await connect(ips[-1], port, **options)

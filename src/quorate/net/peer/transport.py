@@ -26,9 +26,10 @@ from quorate.net.peer.connection import (
     FramedConnection,
     PeerEventHandler,
 )
-from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, connect_to_any, dial_contexts, resolve
+from quorate.net.peer.dialer import ClientHandshake, dial_contexts
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
+from quorate.net.resolver import TLS_MISMATCH_ERRORS, connect_to_any, resolve
 from quorate.net.tls.credentials import TlsContext
 
 _log = logging.getLogger(__name__)

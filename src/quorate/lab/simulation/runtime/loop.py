@@ -48,6 +48,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
+        self.is_simulated = True
+        """Tells `quorate.net.resolver` to leave host names to this loop, instead of starting a thread."""
         self._simulation = machine.simulation
         self._ready: deque[Handle] = deque()
         self._timers: list[tuple[float, int, Handle]] = []

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from quorate.net.grpc.client.connection import ClientConnection, ClientStream
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.http2.headers import encode_headers
+from quorate.net.resolver import connect_by_name
 
 if TYPE_CHECKING:
     import ssl
@@ -72,10 +74,9 @@ class Channel:
                 self._connection = await self._dial()
 
     async def _dial(self) -> ClientConnection:
+        connect = partial(asyncio.get_running_loop().create_connection, ClientConnection)
         try:
-            transport, connection = await asyncio.get_running_loop().create_connection(
-                ClientConnection, self._host, self._port, ssl=self._tls
-            )
+            transport, connection = await connect_by_name(connect, (self._host, self._port), self._tls)
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
             raise NotSentError(Code.UNAVAILABLE, f"cannot connect to {self._authority}: {error}") from error
         if self._tls is not None and transport.get_extra_info("ssl_object").selected_alpn_protocol() != "h2":

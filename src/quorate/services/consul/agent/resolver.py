@@ -8,16 +8,14 @@ Here each name occupies at most one thread, however many probes wait for it or h
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import errno
 import ipaddress
 import socket
-import threading
 from collections.abc import Callable
 from typing import Final
 
 from quorate.common.security.local_address import is_local_address
 from quorate.common.security.outbound_policy import DestinationRefused, OutboundPolicy
+from quorate.net.resolver import Lookup, start_lookup
 
 MAX_THREADS: Final = 128
 
@@ -27,7 +25,7 @@ class Resolver:
 
     def __init__(self, policy: Callable[[], OutboundPolicy]) -> None:
         self._policy = policy
-        self._lookups: dict[str, asyncio.Future[list[str] | Exception]] = {}
+        self._lookups: dict[str, Lookup] = {}
         self._threads = asyncio.Semaphore(MAX_THREADS)
 
     async def resolve(self, host: str, port: int) -> list[str]:
@@ -66,31 +64,13 @@ class Resolver:
             if host in self._lookups:
                 self._threads.release()
             else:
-                self._start(host)
+                self._lookups[host] = start_lookup(host)
+                self._lookups[host].add_done_callback(lambda _: self._finish(host))
         result = await asyncio.shield(self._lookups[host])
         if isinstance(result, Exception):
             raise result
-        return result
+        return [str(info[4][0]) for info in result]
 
-    def _start(self, host: str) -> None:
-        loop = asyncio.get_running_loop()
-
-        def run() -> None:
-            result: list[str] | Exception
-            try:
-                result = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
-            except (OSError, ValueError) as error:
-                result = error
-            with contextlib.suppress(RuntimeError):  # The loop may have been closed.
-                loop.call_soon_threadsafe(self._finish, host, result)
-
-        try:
-            threading.Thread(target=run, name="consul-resolver", daemon=True).start()
-        except RuntimeError as error:
-            self._threads.release()
-            raise OSError(errno.ENOMEM, str(error)) from None
-        self._lookups[host] = loop.create_future()
-
-    def _finish(self, host: str, result: list[str] | Exception) -> None:
+    def _finish(self, host: str) -> None:
         self._threads.release()
-        self._lookups.pop(host).set_result(result)
+        del self._lookups[host]

@@ -1,0 +1,46 @@
+"""Closes a blocking client when it is garbage collected, or after the last exit handler of the process.
+
+Exit handlers run in reverse order of registration. If a handler closed the clients, as that of `weakref.finalize` does,
+the application's earlier handlers would find them closed, and a client that a handler creates would keep its locks.
+`atexit` drops its references to all handlers after the last one has run, while daemon threads still work. The clients
+are therefore closed by the destructor of an object to which only `atexit` refers.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+
+class _OpenClients:
+    """The functions that close the clients of one process. The destructor calls them."""
+
+    def __init__(self) -> None:
+        self.closers: set[Callable[[], None]] = set()
+        atexit.register(lambda: self)
+
+    def __del__(self) -> None:
+        for close in [*self.closers]:
+            with suppress(TimeoutError):  # A callback blocks this client's thread, so its leases have to expire.
+                close()
+
+
+_BY_PROCESS: Final[weakref.WeakValueDictionary[int, _OpenClients]] = weakref.WeakValueDictionary()
+"""By process id. All clients share one exit handler, because `atexit` never frees the slot of an unregistered one."""
+
+
+def close_automatically(client: object, close: Callable[[], None]) -> None:
+    """Call `close` when `client` is garbage collected or the process exits. It must not refer to `client`."""
+    clients = _BY_PROCESS[os.getpid()] = _BY_PROCESS.get(os.getpid()) or _OpenClients()
+    closers = clients.closers
+    closers.add(close)
+
+    def on_collected() -> None:
+        closers.discard(close)
+        close()
+
+    weakref.finalize(client, on_collected).atexit = False

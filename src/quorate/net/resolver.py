@@ -1,0 +1,120 @@
+"""Resolves host names on daemon threads, and connects to the first address that accepts.
+
+asyncio resolves names in its default executor, which does not last for the whole life of a process. It accepts no work
+once the main thread has ended. The interpreter also joins its threads at exit, so a hanging lookup delays the exit.
+After a fork that bypasses Python's hooks, as in uWSGI, the child waits forever for threads that it does not have.
+"""
+
+from __future__ import annotations
+
+import _socket
+import asyncio
+import contextlib
+import errno
+import ipaddress
+import socket
+import ssl
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeAlias, TypeVar
+from weakref import WeakValueDictionary
+
+from quorate.common.runtime.loop_thread import is_thread_refused_at_exit, start_daemon_thread
+
+T = TypeVar("T")
+Lookup: TypeAlias = asyncio.Future[Sequence[Any] | Exception]
+"""The outcome of `getaddrinfo`. An error is a result, because asyncio logs an exception that no caller retrieves."""
+
+TLS_MISMATCH_ERRORS: Final = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, EOFError)
+"""The errors that a TLS dial raises if the other side uses plaintext or rejects the certificate."""
+
+_LOOKUPS: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], Lookup]] = WeakValueDictionary()
+"""The lookups in flight. A retry joins the lookup that its predecessor abandoned, so a slow name server costs one
+thread for each name, and its late response is still used.
+"""
+
+
+async def connect_by_name(
+    connect: Callable[..., Awaitable[T]], address: tuple[str, int], context: ssl.SSLContext | None
+) -> T:
+    """Resolve the host of `address`, and then call `connect_to_any`."""
+    host = address[0]
+    return await connect_to_any(connect, [host] if _is_simulated() else await resolve(host), address, context)
+
+
+async def connect_to_any(
+    connect: Callable[..., Awaitable[T]], ips: list[str], address: tuple[str, int], context: ssl.SSLContext | None
+) -> T:
+    """Call `connect`, which is like `asyncio.open_connection`, for each IP address of `address` until one accepts."""
+    host, port = address
+    options = {} if context is None else {"ssl": context, "server_hostname": host}
+    try:
+        return await connect(ips[0], port, **options)
+    except OSError as error:
+        if not isinstance(error, TLS_MISMATCH_ERRORS):
+            for ip in ips[1:]:
+                try:
+                    return await connect(ip, port, **options)
+                except TLS_MISMATCH_ERRORS:
+                    raise
+                except OSError:
+                    continue
+        raise  # The first error says the most, because the system sorts unreachable addresses last.
+
+
+async def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host. Raises `OSError`, or `UnicodeError` for a name such as "a..b"."""
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
+        return [host]
+    found: Sequence[Any] | Exception
+    if _is_simulated():
+        found = await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    else:
+        found = await asyncio.shield(start_lookup(host))
+    if isinstance(found, Exception):
+        raise found
+    # This only formats the address. Unlike the first field of `sockaddr`, it keeps the interface of a link-local one.
+    # gevent's replacement in `socket` would need a thread.
+    ips = [_socket.getnameinfo(sockaddr, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, sockaddr in found]
+    if sys.platform == "win32":
+        # Nodes listen on 127.0.0.1 by default, and Windows retries a refused connection for a client's whole timeout.
+        ips.sort(key=lambda ip: ip == "::1")
+    return ips
+
+
+def start_lookup(host: str) -> Lookup:
+    """Start to resolve a name, or return its lookup in flight. The caller must not cancel the future."""
+    loop = asyncio.get_running_loop()
+    if (in_flight := _LOOKUPS.get((loop, host))) is not None and not in_flight.done():
+        return in_flight
+    lookup = _LOOKUPS[loop, host] = loop.create_future()
+
+    def run() -> None:
+        result: Sequence[Any] | Exception
+        try:
+            result = _getaddrinfo(host)
+        except Exception as error:
+            result = error
+        with contextlib.suppress(RuntimeError):  # The loop may have been closed.
+            loop.call_soon_threadsafe(lookup.set_result, result)
+
+    try:
+        start_daemon_thread("quorate-resolver", run)
+    except RuntimeError as error:
+        lookup.set_result(OSError(errno.ENOMEM, str(error)))
+    return lookup
+
+
+def _getaddrinfo(host: str) -> Sequence[Any]:
+    try:
+        return socket.getaddrinfo(host, 0, socket.AF_UNSPEC, socket.SOCK_STREAM)
+    except RuntimeError as error:
+        if not is_thread_refused_at_exit(error):
+            raise
+        # gevent could not add a thread to its pool. The unpatched function blocks the other greenlets, but works.
+        return _socket.getaddrinfo(host, 0, socket.AF_UNSPEC, socket.SOCK_STREAM)
+
+
+def _is_simulated() -> bool:
+    return getattr(asyncio.get_running_loop(), "is_simulated", False)
