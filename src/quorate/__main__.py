@@ -33,4 +33,7 @@ def _run() -> None:
 
 
 if __name__ == "__main__":
+    if not sys.flags.safe_path:
+        # `python -m` searches the current directory first, where a user's queue.py would replace the standard module.
+        sys.path.append(sys.path.pop(0))
     run()

@@ -16,11 +16,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from quorate.common.platforms import IS_POSIX, NEEDS_POSIX
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart
+from quorate.net.port_reservation import loopback_ports
 from quorate.node.config.config import NodeConfig, make_config, render_config
+from quorate.services.objects.workers.code_check import find_start_failure
 from quorate.services.registry import listeners_of
-from quorate.statemachine.embedded import loopback_ports
 from quorate.testing.proxy import PartitionProxy
 
 HOST: Final = "127.0.0.1"
@@ -75,9 +77,11 @@ class Cluster:
         """Start the nodes and wait until all three are serving.
 
         Raises:
-            CannotStart: A node exited during startup.
+            CannotStart: A node exited during startup or cannot load `objects`, or the system is Windows.
             TimeoutError: The cluster was not ready within a minute.
         """
+        if not IS_POSIX:
+            raise CannotStart(f"a cluster of node processes {NEEDS_POSIX}")
         if self._nodes:
             raise RuntimeError("a Cluster can be used only once; create a new one")
         with ExitStack() as stack:
@@ -313,7 +317,8 @@ class _NodeProcess:
     def start(self) -> None:
         if self._process is not None:
             raise RuntimeError(f"node {self.config.node} is already running")
-        command = [sys.executable, "-m", "quorate", "node", "--config", str(self._config_path)]
+        # -P: a module in the current directory must not shadow the standard library.
+        command = [sys.executable, "-P", "-m", "quorate", "node", "--config", str(self._config_path)]
         with self._log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 [*command, "--stop-with-fd", str(self._stop_fd)],
@@ -339,7 +344,10 @@ class _NodeProcess:
         return self._process is not None
 
     def fetch_group_statuses(self) -> dict[str, dict[str, Any]]:
-        """Return the node's group status for each service, or an empty dict if the node does not respond."""
+        """Return the node's group status for each service, or an empty dict if the node is still starting.
+
+        Raises `CannotStart` if its first worker process cannot load the object code.
+        """
         address = self.config.listen.admin
         try:
             with closing(HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)) as connection:
@@ -347,6 +355,12 @@ class _NodeProcess:
                 status = json.load(connection.getresponse())
         except (OSError, HTTPException, ValueError):
             return {}
+        for router in status["routers"]:
+            if router["frontend"].get("code_hash") == 0 and not router["schemas"]["refusal"]:
+                if router["frontend"]["workers_failing"]:
+                    reason = find_start_failure(self._log_path)
+                    raise CannotStart(f"node {self.config.node} cannot start a worker process:\n{reason}")
+                return {}
         return {group["service"]: group for group in status["groups"]}
 
     @property

@@ -560,8 +560,8 @@ def test_reading_state_written_by_an_older_class_causes_no_write() -> None:
     run_scenario(scenario, UserCode([Lamp, look]))
 
 
-def test_file_that_shadows_a_standard_module_is_rejected(tmp_path: Path) -> None:
-    file = tmp_path / "queue.py"
+def test_file_that_shadows_quorate_is_rejected(tmp_path: Path) -> None:
+    file = tmp_path / "quorate.py"
     file.write_text("import quorate\nclass Queue(quorate.Object): ...\n")
-    with pytest.raises(LoadError, match="would shadow the module queue"):
+    with pytest.raises(LoadError, match="would shadow the module quorate"):
         load(file)

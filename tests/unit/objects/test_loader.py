@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import builtins
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from quorate.objects.model.import_root import USER_PACKAGE
 from quorate.objects.model.loader import LoadError, load
 
 STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n"
@@ -16,10 +18,11 @@ STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n"
 @pytest.fixture(autouse=True)
 def _restore_imports(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(builtins, "__import__", builtins.__import__)
     before = {*sys.modules}
     yield
     for name in sys.modules.keys() - before:
-        if name.partition(".")[0] in ("depot", "app", "stock"):
+        if name.partition(".")[0] in ("depot", "app", "stock", USER_PACKAGE):
             del sys.modules[name]
 
 
@@ -72,3 +75,32 @@ def test_error_says_what_is_wrong(tmp_path: Path, code: str, message: str) -> No
     write(tmp_path, {"depot/api/app.py": "from .. import rules", "depot/rules.py": "\nopen('missing')"})
     with pytest.raises(LoadError, match=message):
         load(tmp_path / code)
+
+
+@pytest.mark.parametrize("code", ["queue.py", "queue", "time.py", "email.app", "email/app.py"])
+def test_module_with_a_standard_name_loads(tmp_path: Path, code: str) -> None:
+    files = {
+        "queue.py": f"import queue\nclass Queue: ...\nqueue.Queue().put(1)\n{STOCK}",
+        "time.py": f"from time import sleep\n{STOCK}",
+        "email/__init__.py": "",
+        "email/app.py": "from email import utils\nfrom .utils import Stock\nassert utils.Stock is Stock",
+        "email/utils.py": STOCK,
+    }
+    write(tmp_path, files)
+    standard = {name: __import__(name) for name in ("queue", "time", "email")}
+    assert "stock" in load(tmp_path / code).object_types
+    assert standard.items() <= sys.modules.items()
+
+
+def test_only_user_files_import_neighbors_with_standard_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = """
+import email.message, queue, sched
+from email.utils import quote
+from types import SimpleNamespace, Stock
+assert queue.Queue == email.SENDER == "mine" and email.message.Message and sched.heapq.heappush
+"""
+    neighbors = {"queue.py": "Queue = 'mine'", "email.py": "SENDER = 'mine'", "types.py": STOCK, "heapq.py": "1 / 0"}
+    write(tmp_path, {"app.py": app, **neighbors})
+    for name in ("sched", "heapq"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    assert "stock" in load(tmp_path / "app.py").object_types

@@ -29,6 +29,7 @@ from quorate.objects.protocol.messages import (
 from quorate.services.objects.workers import supervisor
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess
+from tests.support.process_state import has_exited
 
 pytestmark = pytest.mark.processes
 
@@ -59,6 +60,9 @@ class Wild(quorate.Object):
         eaten = []
         while True:
             eaten.append(bytes(1 << 25))
+
+    def fill(self) -> None:
+        bytearray(150 << 20)
 
     def confuse(self) -> None:
         logging.Logger.handle = None  # the worker cannot log the error
@@ -165,7 +169,7 @@ def test_runaway_call_is_stopped_and_fails(
 
     run_scenario(scenario)
     child = (tmp_path / "wild.py.child").read_text()
-    assert not (status := Path(f"/proc/{child}/status")).exists() or "zombie" in status.read_text()
+    assert has_exited(child)
 
 
 def test_user_code_logs_in_the_format_of_its_node(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -312,3 +316,52 @@ def test_slow_method_does_not_block_other_calls(tmp_path: Path) -> None:
 
     asyncio.run(main())
     assert [*responses()] == [2, 4, 6]
+
+
+def test_memory_limit_holds_if_the_kernel_refuses_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This imitates macOS."""
+    (tmp_path / "sitecustomize.py").write_text("""
+import resource
+def setrlimit(kind, limits):
+    if kind == resource.RLIMIT_DATA:
+        raise ValueError("current limit exceeds maximum limit")
+resource.setrlimit = setrlimit
+""")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    (file := tmp_path / "wild.py").write_text(CODE)
+
+    async def main() -> None:
+        harness = WorkerHarness(file, time_limit_s=60)
+        await harness.start()
+        try:
+            assert (await harness.call(1, "add")).results[0].value == b"1"
+            problem = (await harness.call(2, "fill")).problem
+            assert problem is not None and "objects.max_memory_bytes" in problem.message
+        finally:
+            await harness.worker.stop()
+
+    asyncio.run(main())
+
+
+@pytest.mark.integration
+def test_numpy_reserves_no_memory_for_each_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("OPENBLAS_NUM_THREADS", raising=False)
+    monkeypatch.setenv("OMP_NUM_THREADS", "64")
+    (file := tmp_path / "solver.py").write_text("""
+import glob, os, quorate
+class Solver(quorate.Object):
+    def count_new_threads(self) -> tuple[int, str]:
+        before = glob.glob("/proc/self/task/*")
+        import numpy
+        return len(glob.glob("/proc/self/task/*")) - len(before), os.environ["OMP_NUM_THREADS"]
+""")
+
+    async def main() -> None:
+        harness = WorkerHarness(file, time_limit_s=60)
+        await harness.start()
+        try:
+            assert (await harness.call(1, "count_new_threads")).results[0].value == b'[0,"64"]'
+        finally:
+            await harness.worker.stop()
+
+    asyncio.run(main())

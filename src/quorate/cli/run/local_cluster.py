@@ -53,6 +53,7 @@ from quorate.net.wire.admin import NodeStatus
 from quorate.node.config.address import Address
 from quorate.node.config.config import MAX_CORE_NODES, ConfigError, NodeConfig, SettingValue, make_config
 from quorate.services.common.schema_registry import CodeRefusedError
+from quorate.services.objects.workers.code_check import find_start_failure
 from quorate.services.registry import SERVICES
 
 LEADER_WARNING_DELAY_S = 30.0
@@ -77,6 +78,10 @@ directory.
 
 class ReloadRequested(Exception):
     """Raised by `run_cluster` after it has stopped the nodes, so that its caller starts them with new code."""
+
+
+class WorkerStartError(CliError):
+    """Raised by `run_cluster` after it has stopped the nodes, because none of them could start a worker process."""
 
 
 def build_node_config(
@@ -160,6 +165,7 @@ async def run_cluster(
     Raises:
         ReloadRequested: `wait_for_reload` has returned, and the nodes were stopped for that reason.
         CodeRefusedError: The object code cannot read the stored data, and the nodes were stopped.
+        WorkerStartError: No node can run the object code, and the nodes were stopped.
     """
     write_secrets(cluster_dir)
     configs = [build_node_config(cluster_dir, metadata, ports, node, settings) for node in range(metadata.nodes)]
@@ -205,7 +211,7 @@ async def run_cluster(
     await asyncio.wait([*helpers, supervisor_task], return_when=asyncio.FIRST_COMPLETED)
     for task in helpers:
         if task.done() and not task.cancelled() and (error := task.exception()) is not None:
-            if isinstance(error, CodeRefusedError):
+            if isinstance(error, CodeRefusedError | WorkerStartError):
                 supervisor.stop()
                 await supervisor_task
             raise error
@@ -286,6 +292,37 @@ class FormationTracker:
         write_node_config(self._cluster_dir, config, metadata.enabled)
 
 
+class _WorkerMonitor:
+    """Shows why the worker processes of a node cannot start, which the node writes only to its log."""
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._reported: set[int] = set()
+
+    def raise_if_all_fail(self, view: ClusterView, metadata: ClusterMetadata) -> None:
+        """Raise `WorkerStartError` if no node can start a worker, unless the cluster was created for other services."""
+        failing = self._failing_nodes(view)
+        if len(failing) == metadata.nodes and "objects" in metadata.services:
+            raise WorkerStartError(self._describe(failing[0]))
+
+    def report(self, view: ClusterView) -> None:
+        """Print the reason for each node whose workers have begun to fail."""
+        failing = self._failing_nodes(view)
+        for command in failing:
+            if command.node not in self._reported:
+                print_line(self._describe(command))
+        self._reported = {command.node for command in failing}
+
+    def _failing_nodes(self, view: ClusterView) -> list[NodeLaunchSpec]:
+        nodes = {s.node for s in view.statuses() for router in s.routers if router.frontend.get("workers_failing")}
+        return [process.command for process in self._supervisor.nodes if process.command.node in nodes]
+
+    @staticmethod
+    def _describe(command: NodeLaunchSpec) -> str:
+        reason = find_start_failure(command.log)
+        return f"node {command.node} cannot start a worker process:\n{reason}\n  (from {command.log})"
+
+
 async def _monitor_cluster(
     cluster_dir: Path,
     formation: FormationTracker,
@@ -301,6 +338,7 @@ async def _monitor_cluster(
     admins: dict[int, Address | None] = {config.node: config.listen.admin for config in configs}
     credentials = Credentials.from_directory(cluster_dir)
     started_s = loop.time()
+    workers = _WorkerMonitor(supervisor)
 
     async def wait_until_started() -> ClusterView:
         warned = False
@@ -311,6 +349,7 @@ async def _monitor_cluster(
             # A refusal may end once the other nodes have given up their previous code, unless one of them never starts.
             if final := [each for each in refused if each.is_refusal_final or warned]:
                 raise CodeRefusedError(final[0].refusal or "")
+            workers.raise_if_all_fail(view, metadata)
             # The first reshard should include the data nodes.
             is_joining = configs[-1].is_data_node and not formation.metadata.formed and not warned
             if not refused and not is_joining and _is_startup_complete(view, configs[0].node, loop.time() - started_s):
@@ -327,6 +366,8 @@ async def _monitor_cluster(
     previous_leaders = view.leaders()
     print_line(f"{_describe_leaders(previous_leaders)} after {loop.time() - started_s:.1f} s.\n")
     print_line(_format_startup_summary(cluster_dir, configs, view, supervisor, format_next_steps))
+    if {router.frontend.get("code_hash") for status in view.statuses() for router in status.routers} == {0}:
+        print_line(f"No worker process has loaded the code yet. See {cluster_dir}/node-*/node.log")
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)
         view = await query_members(admins, credentials, metadata.cluster)
@@ -334,6 +375,7 @@ async def _monitor_cluster(
         if supervisor.is_stopping:
             continue  # Leaders disappear during a shutdown, which is not a failure to report.
         track_membership(view, admins, supervisor)
+        workers.report(view)
         # If no node responds, the services still exist and have no leader.
         leaders = view.leaders() or dict.fromkeys(previous_leaders)
         for line in (

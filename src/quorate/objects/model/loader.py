@@ -25,6 +25,7 @@ from quorate.objects.model.base import (
     reject_wrapped_activity,
 )
 from quorate.objects.model.errors import is_user_file
+from quorate.objects.model.import_root import add_import_root
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
 from quorate.objects.model.schema import describe_code
@@ -175,12 +176,12 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
     try:
         root = _find_root(location, source)
         names = location.path.relative_to(root).parts
-        if names[0] in sys.stdlib_module_names or names == ("quorate",):
-            raise LoadError(f"{root / names[0] if names[1:] else file} would shadow the module {names[0]}: rename it")
-        sys.path.insert(0, str(root))
+        if names == ("quorate",):
+            raise LoadError(f"{file} would shadow the module quorate: rename it")
+        module_name = add_import_root(root, ".".join([name.replace(".", "_") for name in names]))
         if location.root is None and file.parent != root:
             sys.path.append(str(file.parent))  # A file can import its neighbors like a script, even in a package.
-        module = _import(".".join([name.replace(".", "_") for name in names]), file, source)
+        module = _import(module_name, file, source)
         user_code = UserCode(vars(module).values(), source + _imported_sources(file, root), names[-1])
     except LoadError:
         raise

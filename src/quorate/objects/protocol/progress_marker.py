@@ -8,6 +8,8 @@ from typing import Final
 
 EXIT_RESTART: Final = 75
 """The exit code with which a worker asks for a restart. The work in progress is not at fault."""
+EXIT_OUT_OF_MEMORY: Final = 71
+"""The exit code of a worker that has exceeded its memory limit on a system whose kernel does not enforce it."""
 
 _LAYOUT: Final = struct.Struct("<QQQ")
 

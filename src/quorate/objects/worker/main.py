@@ -2,7 +2,7 @@
 
 A node starts a worker with this command, and passes the content of FILE on standard input:
 
-    python -m quorate.objects.worker.main FILE SOCKET_FD MARKER_FD LIMIT_S MEMORY_BYTES LOG_LEVEL LOG_FORMAT NODE
+    python -m quorate.objects.worker.main FILE SOCKET_FD MARKER_FD STOP_FD LIMIT_S MAX_BYTES LOG_LEVEL LOG_FORMAT NODE
 
 With FILE as its only argument, the process prints the file's `Schema` as JSON and exits.
 """
@@ -12,8 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import resource
-import select
 import signal
 import socket
 import sys
@@ -22,6 +20,7 @@ import traceback
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
+from quorate.common.platforms import IS_POSIX
 from quorate.common.runtime.background_loop import loop_factory
 from quorate.common.runtime.log_config import LogConfig, configure_logging
 from quorate.objects.model.loader import LoadError, UserCode, load
@@ -30,7 +29,11 @@ from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
+from quorate.objects.worker.memory_limit import MemoryLimit, limit_library_threads
 from quorate.objects.worker.tracing import start_export
+
+if IS_POSIX:  # The simulator imports this module on every system.
+    import resource
 
 _log = logging.getLogger(__name__)
 
@@ -44,37 +47,46 @@ def main() -> None:
     stdout_fd = os.dup(1)
     os.dup2(2, 1)
     sys.stdout = sys.stderr  # It is flushed after each line. A worker ends by SIGKILL, which would lose a buffer.
+    limit_library_threads()
     if args:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
-        socket_fd, marker_fd, time_limit_s, memory_bytes = int(args[0]), int(args[1]), float(args[2]), int(args[3])
-        configure_logging(LogConfig(args[4], args[5]), int(args[6]))
-        threading.Thread(target=_exit_on_disconnect, args=(socket_fd,), name="node-watch", daemon=True).start()
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
-        if hard_limit == resource.RLIM_INFINITY or hard_limit > memory_bytes:
-            resource.setrlimit(resource.RLIMIT_DATA, (memory_bytes, memory_bytes))
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        _run_worker(Path(file), args)
     try:
-        code = load(Path(file), sys.stdin.buffer.read() if args else None)
+        code = load(Path(file))
     except LoadError as error:
-        if args:
-            _log.error("%s", error, exc_info=error.__cause__)
-        else:
-            print(error, file=sys.stderr)
+        print(error, file=sys.stderr)
         _exit_now(EXIT_CANNOT_LOAD)
-    if not args:
-        with open(stdout_fd, "wb") as output:
-            output.write(code.catalogue.schema.encode())
-        _exit_now(0)
-    start_export(int(args[6]))
+    with open(stdout_fd, "wb") as output:
+        output.write(code.catalogue.schema.encode())
+    _exit_now(0)
+
+
+def _run_worker(file: Path, args: list[str]) -> NoReturn:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the node handles Ctrl-C, and then stops this process
+    socket_fd, marker_fd, stop_fd = map(int, args[:3])
+    time_limit_s, memory_bytes, node = float(args[3]), int(args[4]), int(args[7])
+    configure_logging(LogConfig(args[5], args[6]), node)
+    threading.Thread(target=_exit_with_node, args=(stop_fd,), name="node-watch", daemon=True).start()
+    memory = MemoryLimit(memory_bytes)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    try:
+        code = load(file, sys.stdin.buffer.read())
+    except LoadError as error:
+        _log.error("%s", error, exc_info=error.__cause__)
+        _exit_now(EXIT_CANNOT_LOAD)
+    start_export(node)
+    memory.exit_if_exceeded()
+    marker = ProgressMarker(marker_fd)
+
+    def check_and_set_work(work_id: int, call_index: int) -> None:
+        memory.exit_if_exceeded()  # The marker still names the call that has used the memory.
+        marker.set_current_work(work_id, call_index)
+
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         try:
-            marker = ProgressMarker(marker_fd)
-            runner.run(
-                serve(code, real_environment(marker.set_current_work), marker, time_limit_s, _RealSystem(socket_fd))
-            )
+            on_progress = marker.set_current_work if memory.is_enforced_by_kernel else check_and_set_work
+            runner.run(serve(code, real_environment(on_progress), marker, time_limit_s, _RealSystem(socket_fd, memory)))
         finally:
-            # A task started by user code has stopped the loop. Exit before `asyncio.PlanRunner` cancels all
-            # transactions,
+            # A task started by user code has stopped the loop. Exit before `asyncio.Runner` cancels all transactions,
             # which would report them as failed.
             _crash()
 
@@ -86,11 +98,10 @@ def _exit_now(code: int) -> NoReturn:
     os._exit(code)
 
 
-def _exit_on_disconnect(socket_fd: int) -> None:
-    """Wait until the node closes the socket or dies, then kill this process and every process that it started."""
-    poller = select.poll()
-    poller.register(socket_fd, 0)  # poll reports a hang-up even with an empty event mask
-    poller.poll()
+def _exit_with_node(stop_fd: int) -> None:
+    """Wait until the node closes the pipe or dies, then kill this process and every process that it started."""
+    # The socket cannot replace this pipe, because macOS cannot wait for a hang-up without also waiting for data.
+    os.read(stop_fd, 1)
     os.killpg(0, signal.SIGKILL)
 
 
@@ -121,8 +132,9 @@ class WorkerSystem(Protocol):
 class _RealSystem:
     """Connects a worker process to its node, checks its memory and exits it, using the real operating system."""
 
-    def __init__(self, socket_fd: int) -> None:
+    def __init__(self, socket_fd: int, memory: MemoryLimit) -> None:
         self._socket_fd = socket_fd
+        self._memory = memory
         self._process_id = os.getpid()
 
     async def connect(self, pipe: WorkerPipe) -> None:
@@ -139,11 +151,7 @@ class _RealSystem:
             os._exit(0)
 
     def has_memory(self) -> bool:
-        try:
-            bytes(resource.getrlimit(resource.RLIMIT_DATA)[0] // 4)  # cheap, because the pages are never touched
-        except MemoryError:
-            return False
-        return True
+        return self._memory.has_headroom()
 
 
 async def serve(

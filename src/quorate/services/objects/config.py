@@ -33,7 +33,9 @@ class ObjectsConfig(ServiceConfig):
     terminated.
     """
     max_memory_bytes: int = int_setting(1 << 30, 64 << 20, 1 << 40)
-    """The memory limit, in bytes, of a worker process that runs the user's code."""
+    """The memory limit, in bytes, of a worker process that runs the user's code. On Linux, it includes reserved memory,
+    and an allocation beyond it raises `MemoryError`. On macOS, a worker whose resident memory exceeds it is restarted.
+    """
     idempotency_retention_s: int = int_setting(86_400, 1, 365 * 86_400)
     """Seconds for which the result of a request with an opaque `Idempotency-Key` is kept. A retry within this time
     receives the stored result instead of running again.

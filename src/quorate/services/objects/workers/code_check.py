@@ -1,10 +1,11 @@
-"""Loads the user's code in a temporary process, to reject invalid code before the objects service is enabled."""
+"""Finds out why a worker cannot load the user's code: in a temporary process beforehand, or from a node's log."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -15,6 +16,11 @@ from typing import Final
 LOAD_TIMEOUT_S: Final = 7.0
 """This is less than the time for which the node that enables a service waits for the other members."""
 MAX_OUTPUT_BYTES: Final = 500
+START_FAILURE: Final = "a worker process cannot start"
+"""A node logs this after the output of a worker that has ended before it had loaded the code."""
+MAX_REASON_LINES: Final = 15
+_DETAIL: Final = re.compile(r'^$|^Traceback |^  File |^    | INFO |"level": "info"')
+"""Matches routine messages, and the frames of a traceback. The worker's error message already has the location."""
 
 
 async def find_code_problem(code: Path) -> str | None:
@@ -34,7 +40,7 @@ async def find_code_problem(code: Path) -> str | None:
             except TimeoutError:
                 return None
             finally:
-                with contextlib.suppress(ProcessLookupError):
+                with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left.
                     os.killpg(process.pid, signal.SIGKILL)
                 await process.wait()
             # The reason comes last, after anything that the code has printed.
@@ -43,3 +49,14 @@ async def find_code_problem(code: Path) -> str | None:
     except OSError as error:
         return f"objects.code cannot be checked: {error}"
     return f"objects.code cannot be loaded: {reason or f'{code} exited with code {exit_code}'}" if exit_code else None
+
+
+def find_start_failure(log: Path) -> str:
+    """Return the lines of a node's log that explain the last `START_FAILURE`, with indentation."""
+    try:
+        lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
+    except OSError as error:
+        return f"  its log cannot be read: {error}"
+    lines = [line for line in lines if not _DETAIL.search(line)]
+    end = max((number for number, line in enumerate(lines, 1) if START_FAILURE in line), default=len(lines))
+    return "\n".join(f"  {line}" for line in lines[:end][-MAX_REASON_LINES:])

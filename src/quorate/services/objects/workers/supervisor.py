@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, BinaryIO, Final, Protocol, TypeAlias
 
 from quorate.common.runtime.log_config import LogConfig
 from quorate.objects.protocol.code_location import locate_code
@@ -36,12 +36,13 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.pipe import WorkerPipe
-from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
+from quorate.objects.protocol.progress_marker import EXIT_OUT_OF_MEMORY, EXIT_RESTART, ProgressMarker
+from quorate.services.objects.workers.code_check import START_FAILURE
 
 _log = logging.getLogger(__name__)
 
 PROCESS_KILLED: Final = "ProcessKilled"
-EXTERNAL_KILL_CODES: Final = (-signal.SIGKILL, -signal.SIGTERM)
+EXTERNAL_KILL_CODES: Final = (-9, -signal.SIGTERM)  # 9 is SIGKILL, which Windows does not define.
 """Exit codes that indicate a kill by an operator or the out-of-memory killer, and not a fault of the running call."""
 POLLS_PER_TIME_LIMIT: Final = 4
 SLOW_CALL_S: Final = 0.04
@@ -109,9 +110,11 @@ Spawn: TypeAlias = Callable[[WorkerOptions, WorkerPipe], Awaitable[ChildProcess]
 class _Subprocess:
     """A `ChildProcess` backed by a real operating system process."""
 
-    def __init__(self, process: asyncio.subprocess.Process, marker: ProgressMarker) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, marker: ProgressMarker, stop_pipe: BinaryIO) -> None:
         self._process = process
         self._marker = marker
+        self._stop_pipe = stop_pipe
+        """The worker ends when this is closed, which also happens if the node is killed."""
 
     async def wait(self) -> int:
         return await self._process.wait()
@@ -121,7 +124,8 @@ class _Subprocess:
             self._process.kill()
 
     def close(self) -> None:
-        with contextlib.suppress(ProcessLookupError):
+        self._stop_pipe.close()
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left.
             os.killpg(self._process.pid, signal.SIGKILL)
 
     def read_progress(self) -> tuple[int, int, int]:
@@ -139,7 +143,12 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
     node_socket, worker_socket = socket.socketpair()
     with contextlib.ExitStack() as on_error:
         on_error.callback(node_socket.close)
-        with worker_socket, tempfile.TemporaryFile() as marker_file, tempfile.TemporaryFile() as source_file:
+        with worker_socket, contextlib.ExitStack() as inherited:
+            stop_fd, write_fd = os.pipe()
+            inherited.callback(os.close, stop_fd)
+            stop_pipe = on_error.enter_context(os.fdopen(write_fd, "wb", 0))
+            marker_file = inherited.enter_context(tempfile.TemporaryFile())
+            source_file = inherited.enter_context(tempfile.TemporaryFile())
             marker_file.write(
                 bytes(ProgressMarker.SIZE)
             )  # writing to a sparse file would crash the worker once the disk is full
@@ -150,17 +159,17 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
             # -P: a module in the current directory must not shadow one of ours.
             command = (sys.executable, "-P", "-m", "quorate.objects.worker.main", str(options.code))
             arguments = (
-                *(worker_socket.fileno(), marker_file.fileno(), options.time_limit_s, options.memory_bytes),
+                *(worker_socket.fileno(), marker_file.fileno(), stop_fd, options.time_limit_s, options.memory_bytes),
                 *(options.log.level, options.log.format, options.node),
             )
             process = await asyncio.create_subprocess_exec(
                 *command,
                 *map(str, arguments),
                 stdin=source_file,
-                pass_fds=(worker_socket.fileno(), marker_file.fileno()),
+                pass_fds=(worker_socket.fileno(), marker_file.fileno(), stop_fd),
                 start_new_session=True,
             )
-        child = _Subprocess(process, marker)
+        child = _Subprocess(process, marker, stop_pipe)
         on_error.callback(child.close)
         await asyncio.get_running_loop().create_connection(lambda: pipe, sock=node_socket)
         on_error.pop_all()
@@ -264,9 +273,7 @@ class WorkerProcess:
                     self._fail_culprit(0 if problem.name == PROCESS_KILLED else work_id, problem)
             elif problem is not None:
                 self.is_failing = True
-                _log.error(
-                    "cannot serve the code in %s: %s; see the messages above", self._options.code, problem.message
-                )
+                _log.error("%s for %s: %s", START_FAILURE, self._options.code, problem.message)
                 await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
@@ -296,8 +303,18 @@ class WorkerProcess:
         exit_code = await exited
         if exit_code == EXIT_RESTART or self._restart_requested:
             return None
-        if self._has_loaded:
-            _log.warning("a worker process ended unexpectedly (%s)", _describe_exit(exit_code))
+        if exit_code == EXIT_OUT_OF_MEMORY:
+            message = "the worker process needed more memory than objects.max_memory_bytes allows"
+            _log.warning("%s", message)
+            return Problem("failed", "MemoryError", message)
+        if not self._has_loaded:
+            # Native libraries report a failed allocation in many ways, or just crash, so always mention the limit.
+            message = (
+                f"the worker process exited while loading the code ({_describe_exit(exit_code)}), with a limit of "
+                f"{self._options.memory_bytes >> 20} MiB (objects.max_memory_bytes); see the messages above"
+            )
+            return Problem("failed", "ProcessEnded", message)
+        _log.warning("a worker process ended unexpectedly (%s)", _describe_exit(exit_code))
         name = PROCESS_KILLED if exit_code in EXTERNAL_KILL_CODES else "ProcessEnded"
         return Problem("failed", name, f"the worker process exited during the call ({_describe_exit(exit_code)})")
 
