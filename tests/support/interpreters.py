@@ -1,4 +1,4 @@
-"""Makes the running interpreter look untested, for tests of the fallbacks that avoid CPython's internals."""
+"""Helpers for tests of the code that uses CPython's internals, and of its fallbacks for untested interpreters."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ import sys
 import pytest
 
 from quorate.common.runtime import interpreter
+
+needs_tested_interpreter = pytest.mark.skipif(
+    not interpreter.is_tested_interpreter(), reason="Quorate does not use the internals of this interpreter"
+)
 
 
 def simulate_untested_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Tests that a node serves a write and a watch with older versions of its dependencies.
+"""Tests Quorate with older versions of its dependencies.
 
 `make integration` tests the oldest versions that `pyproject.toml` allows. `make soak` adds other major versions of
 protobuf.
@@ -6,46 +6,82 @@ protobuf.
 
 from __future__ import annotations
 
-import os
-import re
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
+from scripts.install_venv import LOCK_FILE
 from tests.support.installation import smoke_check
+from tests.support.installation.resolver import create_venv, uv_pip
 from tests.support.paths import ROOT
-from tests.support.programs import report_missing
+from tests.support.programs import require_namespaces
 
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-OLDEST_DEPENDENCIES = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in PROJECT["dependencies"]]
+pytestmark = [pytest.mark.integration, pytest.mark.processes]
 
+HELP_SCRIPT = """
+import click
+from quorate.cli.main import main
 
-def run_smoke_check_with(packages: list[str], target_dir: Path) -> None:
-    """Run the smoke check in the current environment, with `packages` taking precedence over the installed versions."""
-    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--only-binary", ":all:", "--target"]
-    install_result = subprocess.run([*install, target_dir, *packages], capture_output=True, text=True)
-    if "from versions: none" in install_result.stderr:
-        report_missing("older dependencies, which pip could not fetch")
-    assert install_result.returncode == 0, install_result.stderr
-    environment = {**os.environ, "PYTHONPATH": str(target_dir)}
-    check_result = subprocess.run(
-        [sys.executable, smoke_check.__file__], capture_output=True, text=True, env=environment
-    )
-    assert check_result.returncode == 0, check_result.stderr
+def show_help(command, path):
+    assert main([*path, "--help"], prog_name="quorate", standalone_mode=False) == 0
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            show_help(command.get_command(context, name), [*path, name])
 
-
-@pytest.mark.processes
-@pytest.mark.integration
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest versions have no wheels for newer Pythons")
-def test_smoke_check_passes_with_oldest_allowed_dependencies(tmp_path: Path) -> None:
-    run_smoke_check_with(OLDEST_DEPENDENCIES, tmp_path)
+show_help(main, [])
+"""
 
 
-@pytest.mark.processes
+def run(*command: str | Path) -> str:
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Provide an interpreter with the oldest allowed dependencies."""
+    if sys.version_info >= (3, 12):
+        pytest.skip("the oldest versions have no wheels for newer Pythons")
+    options = ["--resolution", "lowest-direct", "--editable", ".[celery]"]
+    python = create_venv(tmp_path_factory.mktemp("oldest"), sys.executable, *options)
+    uv_pip("install", "--constraint", LOCK_FILE, "kazoo", "pytest", "pytest-timeout", python=python)
+    return python
+
+
+def test_lower_bounds_can_be_installed_together(python: Path) -> None:
+    """Otherwise, uv would choose a newer version, and the bound would stay untested."""
+    installed = dict(line.split("==") for line in uv_pip("freeze", "--exclude-editable", python=python).split())
+    for text in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
+        requirement = Requirement(text.replace(">=", "==", 1))
+        if requirement.marker is None or requirement.marker.evaluate():
+            assert installed[requirement.name] in requirement.specifier, text
+
+
+def test_every_command_prints_its_help(python: Path) -> None:
+    assert "Usage: quorate member add" in run(python, "-c", HELP_SCRIPT)
+
+
+@pytest.mark.needs("unshare")
+def test_readme_examples_run(python: Path) -> None:
+    require_namespaces()
+    run(python, "-m", "tests.support.doc_pages", "README.md")
+
+
+def test_smoke_check_passes_with_oldest_allowed_dependencies(python: Path) -> None:
+    run(python, smoke_check.__file__)
+
+
+def test_beat_scheduler_agrees_with_oldest_celery(python: Path) -> None:
+    run(python, "-m", "pytest", "--noconftest", "--assert=plain", "-p", "no:cacheprovider", "tests/unit/test_celery.py")
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("version", ["4.25.9", "5.29.6"])
 def test_smoke_check_passes_with_protobuf_version(version: str, tmp_path: Path) -> None:
-    run_smoke_check_with([f"protobuf=={version}"], tmp_path)
+    run(create_venv(tmp_path, sys.executable, "--editable", ".", f"protobuf=={version}"), smoke_check.__file__)

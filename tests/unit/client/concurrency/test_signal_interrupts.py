@@ -17,7 +17,7 @@ import quorate
 from quorate.client.concurrency import handoff
 from quorate.client.recipes.semaphore import Permit
 from tests.support.e2e.cluster import eventually
-from tests.support.interpreters import simulate_untested_interpreter
+from tests.support.interpreters import needs_tested_interpreter, simulate_untested_interpreter
 
 # A caller that is interrupted right after it has created a coroutine cannot close it.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -83,6 +83,7 @@ RECIPES: dict[str, Callable[[quorate.Client, str], Any]] = {
 
 
 @pytest.mark.parametrize("kind", RECIPES)
+@needs_tested_interpreter
 def test_an_exception_at_any_step_releases_the_key(client: quorate.Client, kind: str) -> None:
     enter_and_exit(RECIPES[kind](client, "warm"))
     managers = []  # kept alive, so that garbage collection cannot be what releases them
@@ -125,6 +126,7 @@ def test_interrupted_get_requeues_job(client: quorate.Client) -> None:
     assert taken[0].attempt == 1
 
 
+@needs_tested_interpreter
 def test_a_job_whose_exit_is_interrupted_is_retried(client: quorate.Client) -> None:
     jobs = client.queue("exit")
     jobs.put("only")
@@ -145,6 +147,7 @@ def wait_for_supervision(client: quorate.Client) -> None:
     eventually(lambda: not lock.held, "the interrupted lock is released")
 
 
+@needs_tested_interpreter
 def test_lock_entered_without_with_statement_stays_held(client: quorate.Client) -> None:
     manual, stacked, plain = (client.lock(name) for name in ("manual", "stacked", "plain"))
     bound_exit = manual.__exit__
@@ -158,6 +161,7 @@ def test_lock_entered_without_with_statement_stays_held(client: quorate.Client) 
     assert not manual.holders()
 
 
+@needs_tested_interpreter
 def test_generators_that_share_a_semaphore_release_their_own_permits(client: quorate.Client) -> None:
     semaphore = client.semaphore("generators", limit=2)
 
@@ -174,6 +178,7 @@ def test_generators_that_share_a_semaphore_release_their_own_permits(client: quo
     assert not semaphore.holders()
 
 
+@needs_tested_interpreter
 def test_generator_keeps_lock_while_garbage_collector_closes_it(client: quorate.Client) -> None:
     lock, held = client.lock("collected"), []
 

@@ -24,7 +24,7 @@ from quorate.node.host.gc_tuning import (
     collect_young_if_large,
     tune_collector,
 )
-from tests.support.interpreters import simulate_untested_interpreter
+from tests.support.interpreters import needs_tested_interpreter, simulate_untested_interpreter
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
@@ -46,6 +46,7 @@ def manual_gc() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("manual_gc")
+@needs_tested_interpreter
 def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
     announced: list[float] = []
 
@@ -76,6 +77,7 @@ def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
 
 
 @pytest.mark.usefixtures("manual_gc")
+@needs_tested_interpreter
 def test_long_collection_waits_for_the_heap_to_grow(monkeypatch: pytest.MonkeyPatch) -> None:
     block_counts, announced = [1_000], list[float]()
     monkeypatch.setattr("sys.getallocatedblocks", lambda: block_counts[-1])
