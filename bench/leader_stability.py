@@ -223,7 +223,9 @@ class ClusterMonitor:
         with ProgressDisplay(sys.stderr) as progress:
             while (now_s := time.monotonic() - self._started_s) < duration_s:
                 next_s = min(duration_s, (now_s // INTERVAL_S + 1) * INTERVAL_S)
-                if signal.sigtimedwait({signal.SIGINT}, next_s - now_s) is not None:
+                time.sleep(next_s - now_s)
+                if signal.SIGINT in signal.sigpending():
+                    signal.sigwait({signal.SIGINT})
                     return False
                 self.take_sample()
                 progress.update(lambda: format_progress(self.rounds, duration_s), int(next_s), round(duration_s))

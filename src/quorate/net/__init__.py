@@ -1,4 +1,5 @@
 """Network protocols and the infrastructure that Quorate's servers share.
+`port_reservation` reserves free ports for temporary servers.
 
 `peer` carries messages and snapshots between nodes. `http1`, `http2` and `grpc` implement the client-facing protocols.
 `listener` accepts connections, `server` divides time and memory fairly among them, and `tls` provides encryption.

@@ -16,12 +16,18 @@ from tests.support.paths import ROOT
 from tests.support.programs import report_missing
 
 WINDOWS_IMITATION = """
-import asyncio, os, select, shutil, signal, socket, subprocess, sys
+import asyncio, os, select, shutil, signal, socket, subprocess, sys, threading
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "uvloop", "re2"]))
 del os.fork, os.register_at_fork, os.killpg, os.pread, os.pwrite, os.statvfs, os.geteuid, os.O_DIRECTORY
 del signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGPIPE, signal.SIGKILL, signal.pthread_sigmask, select.poll
 subprocess.Popen.kill = subprocess.Popen.terminate
 socket.socket.recvmsg = asyncio.SelectorEventLoop.add_signal_handler = None
+
+def recv(self, *arguments, original=socket.socket.recv):
+    # The default event loop of Windows passes a bytearray to protocols. The test server uses another loop.
+    data = original(self, *arguments)
+    return data if threading.current_thread().name == "quorate-testing" else bytearray(data)
+socket.socket.recv = recv
 """
 
 WINE_PYTHON_VERSION = "3.11"

@@ -30,8 +30,7 @@ real_setsockopt = socket.socket.setsockopt
 def control_file(fd: int, command: int, argument: int = 0) -> int:
     if command != F_FULLFSYNC:
         return real_fcntl(fd, command, argument)
-    with open(os.path.join(os.path.dirname(__file__), "full-syncs"), "a") as log:
-        log.write(os.readlink(f"/proc/self/fd/{fd}") + "\n")
+    os.write(log_fd, os.readlink(b"/proc/self/fd/%d" % fd) + b"\n")
     os.fsync(fd)
     return 0
 
@@ -62,6 +61,7 @@ def hide_linux_files(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 if __name__ == "sitecustomize":
+    log_fd = os.open(os.path.join(os.path.dirname(__file__), "full-syncs"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     for module, names in LINUX_ONLY:
         for name in names.split():
             vars(module).pop(name, None)

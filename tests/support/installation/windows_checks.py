@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 from urllib.parse import urlsplit
 
 import click
@@ -27,7 +27,10 @@ from click.testing import CliRunner
 import quorate
 from quorate.cli.main import COMMANDS, WINDOWS_COMMANDS, main
 from quorate.lab.demos.api import DEMO_NAMES
+from quorate.lab.simulation.user.runner import Simulate
 from quorate.testing.cluster import Cluster
+
+pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
 QUORATE = (sys.executable, "-m", "quorate")
 
@@ -157,6 +160,15 @@ def test_server_answers_dns_and_four_letter_words(quorate_server: quorate.Server
             connection.sendall(word)
             with connection.makefile("rb") as response:
                 assert expected in response.read()
+
+
+def test_simulate_fixture(simulate: Simulate) -> None:
+    async def write(world: Any) -> None:
+        async with quorate.AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock) as client:
+            with world.history.operation("put") as operation:
+                operation.ok(await client.put("key", "value"))
+
+    simulate(write, check=lambda _: (), service="etcd", faults="none", seeds=1, duration_s=1)
 
 
 def test_laboratory() -> None:

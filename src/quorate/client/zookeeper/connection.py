@@ -91,6 +91,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         self._transport.write(with_length(self._connect_request.encode()))
 
     def data_received(self, data: bytes) -> None:
+        data = bytes(data)  # asyncio's loop for Windows can pass a bytearray.
         self.last_received_s = self._loop.time()
         try:
             for frame in self._decoder.frames(data):

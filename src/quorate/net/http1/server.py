@@ -350,6 +350,7 @@ class HttpConnection(asyncio.Protocol):
         return True
 
     def data_received(self, data: bytes) -> None:
+        data = bytes(data)  # asyncio's loop for Windows, which the laboratory uses, can pass a bytearray.
         if self._operation is None:
             self._received_s = perf_counter()
         if self._server.input_scheduler.admit(self, data, self._stage):

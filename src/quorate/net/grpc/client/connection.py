@@ -237,6 +237,7 @@ class ClientConnection(asyncio.Protocol):
         self.schedule_flush()
 
     def data_received(self, data: bytes) -> None:
+        data = bytes(data)  # asyncio's loop for Windows can pass a bytearray.
         self.last_received_s = now_s = self._loop.time()
         coalesced_bytes = 0
         for event in self.http2.receive(data, now_s):

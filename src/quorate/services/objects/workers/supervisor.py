@@ -42,7 +42,9 @@ from quorate.services.objects.workers.code_check import START_FAILURE
 _log = logging.getLogger(__name__)
 
 PROCESS_KILLED: Final = "ProcessKilled"
-EXTERNAL_KILL_CODES: Final = (-9, -signal.SIGTERM)  # 9 is SIGKILL, which Windows does not define.
+SIGKILL: Final = 9
+"""The `signal` module lacks it on Windows, where the laboratory simulates worker processes."""
+EXTERNAL_KILL_CODES: Final = (-SIGKILL, -signal.SIGTERM)
 """Exit codes that indicate a kill by an operator or the out-of-memory killer, and not a fault of the running call."""
 POLLS_PER_TIME_LIMIT: Final = 4
 SLOW_CALL_S: Final = 0.04
@@ -126,7 +128,7 @@ class _Subprocess:
     def close(self) -> None:
         self._stop_pipe.close()
         with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left.
-            os.killpg(self._process.pid, signal.SIGKILL)
+            os.killpg(self._process.pid, SIGKILL)
 
     def read_progress(self) -> tuple[int, int, int]:
         return self._marker.read()
@@ -379,4 +381,5 @@ def _request_id_of(message: CallBatch | RunTransaction) -> str:
 
 
 def _describe_exit(exit_code: int) -> str:
-    return signal.Signals(-exit_code).name if exit_code < 0 else f"exit code {exit_code}"
+    names = {SIGKILL: "SIGKILL"} | {each.value: each.name for each in signal.Signals}
+    return names.get(-exit_code, f"exit code {exit_code}")

@@ -13,7 +13,6 @@ runs.
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar, copy_context
@@ -32,7 +31,7 @@ from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.main import EXIT_CANNOT_LOAD, serve
 from quorate.objects.worker.outbound import OutboundResponse
 from quorate.services.objects.workers.pool import WorkerPair
-from quorate.services.objects.workers.supervisor import WorkerOptions
+from quorate.services.objects.workers.supervisor import SIGKILL, WorkerOptions
 
 METHOD_TIMEOUT_S: Final = 1.0
 """The time limit for one method.  It is shorter than the default, so that it expires before a request's deadline."""
@@ -209,7 +208,7 @@ class SimulatedProcess:
         return self._exit_code
 
     def kill(self) -> None:
-        self._terminate(-signal.SIGKILL)
+        self._terminate(-SIGKILL)
 
     def close(self) -> None:
         self.kill()
