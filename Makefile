@@ -28,7 +28,9 @@ SOAK_MINUTES ?= 30
 export PYTHONDONTWRITEBYTECODE :=
 
 # Tests spend time waiting, so use four workers even on two CPUs. tests/conftest.py chooses the order of the files.
-PYTEST := $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
+# If pytest loaded its plugins automatically, it would rewrite the assertions of their whole packages, including Quorate.
+PLUGINS := --disable-plugin-autoload -p xdist.plugin -p pytest_timeout -p _hypothesis_pytestplugin -p quorate.pytest_plugin
+PYTEST = MAKEFLAGS= $(BIN)/pytest $(PLUGINS) -n 4 --dist loadgroup --no-loadscope-reorder --durations-file=build/durations/$@.tsv
 FAST_TESTS := -m 'not integration and not soak'
 
 .PHONY: help
@@ -68,20 +70,24 @@ lab: $(VENV)/.stamp-run
 
 .PHONY: test
 test: $(VENV)/.stamp-dev
-	@$(MAKE) --no-print-directory --jobs=2 lint $(VENV)/.stamp-imported
+	@$(MAKE) --no-print-directory --jobs=2 lint fast-tests
+
+.PHONY: fast-tests
+fast-tests: $(VENV)/.stamp-imported
 	$(PYTEST) $(FAST_TESTS) $(ARGS)
 
 # If the variable CI is set, this target installs the external programs, and a missing one fails its tests.
 .PHONY: integration
 integration: $(VENV)/.stamp-integration
 	@$(MAKE) --no-print-directory --jobs=2 compile $(if $(CI),peers)
-	QUORATE_COMPILED=yes $(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) $(PYTEST) -m 'integration and not soak' $(ARGS)
+	QUORATE_COMPILED=yes QUORATE_TEST_FORK=$${QUORATE_TEST_FORK:-yes} $(if $(CI),QUORATE_REQUIRE_PROGRAMS=yes) \
+		$(PYTEST) -m 'integration and not soak' $(ARGS)
 
 .PHONY: coverage
 coverage: $(VENV)/.stamp-dev
 	@if $(BIN)/quorate compile --check >/dev/null 2>&1; then \
 		echo "Node processes use compiled modules, which are not measured. Run 'make clean' first to include them."; fi
-	$(PYTEST) $(FAST_TESTS) --cov --cov-report=term --cov-report=html $(ARGS)
+	$(PYTEST) $(FAST_TESTS) -p pytest_cov.plugin --cov --cov-report=term --cov-report=html $(ARGS)
 
 .PHONY: peers
 peers:
@@ -215,5 +221,5 @@ $(addprefix $(VENV)/.stamp-,run compile dev integration bench): $(VENV)/.stamp-%
 
 # Cache pytest's assertion rewriting once, so that the workers do not each repeat it.
 $(VENV)/.stamp-imported: $(VENV)/.stamp-dev
-	@$(BIN)/pytest --collect-only -q >/dev/null || true  # `make test` reports any errors
+	@$(BIN)/pytest $(PLUGINS) --collect-only -q >/dev/null || true  # `make test` reports any errors
 	@touch $@

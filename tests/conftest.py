@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, settings
 from quorate.common.compilation.finder import BuildState, use_compiled
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.support.targets"]
+pytest_plugins = ["tests.support.durations", "tests.support.targets"]
 
 YOUNG_GC_THRESHOLD = 25_000
 """The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""
@@ -71,3 +71,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return 2
 
     items.sort(key=rank)
+    for item in items:
+        if item.get_closest_marker("xdist_group") is None:  # By default, a file runs on one worker, with its fixtures.
+            item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))

@@ -19,7 +19,7 @@ from tests.support.conformance.drivers import quota_settings
 from tests.support.conformance.shapes import COMMON_SHAPES, SHAPES
 from tests.support.e2e.preload import FAULTY_DISK, build_library
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("new_interpreters")]
 
 QUOTA_BYTES = 8 << 20
 LARGE_QUOTA_BYTES = 48 << 20

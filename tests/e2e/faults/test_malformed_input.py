@@ -247,7 +247,7 @@ def raised_file_limit(count: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("with_session", [pytest.param(True, id="sessions"), pytest.param(False, id="bare")])
-@pytest.mark.usefixtures("others_unaffected")
+@pytest.mark.usefixtures("new_interpreters", "others_unaffected")
 def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with_session: bool) -> None:
     node = cluster.nodes[0]
     before_bytes = node.resident_bytes()
@@ -294,7 +294,7 @@ def test_connections_over_the_limit_are_rejected(make_cluster: MakeCluster) -> N
         assert late.open_session(10_000) == 10_000
 
 
-@pytest.mark.usefixtures("others_unaffected")
+@pytest.mark.usefixtures("new_interpreters", "others_unaffected")
 def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     setter = cluster.client([node])

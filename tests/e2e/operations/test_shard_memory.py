@@ -17,7 +17,7 @@ from tests.support.e2e.documents import Document, Visits, fill
 from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change
 from tests.support.fixtures.process_cluster import MakeCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("new_interpreters")]
 
 SETTINGS = {"objects": {"code": documents.__file__}}
 QUOTA_BYTES = 2 << 20

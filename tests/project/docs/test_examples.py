@@ -32,7 +32,12 @@ def page_id(page: Page) -> str:
 @pytest.mark.needs("unshare")
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if any(block.is_runnable for block in page.blocks)], ids=page_id
+    "page",
+    [
+        pytest.param(page, id=page_id(page), marks=pytest.mark.xdist_group(page_id(page)))  # Any worker may run it.
+        for page in PAGES
+        if any(block.is_runnable for block in page.blocks)
+    ],
 )
 def test_examples_run_as_documented(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     require_namespaces()

@@ -1,7 +1,8 @@
 """A cluster of real node processes, and clients for it.
 
 Nodes are started as users start them: `python -m quorate node --config FILE`. Each node holds the read end of a pipe
-whose write end belongs to the test process (`--stop-with-fd`), so no node outlives a killed test run.
+whose write end belongs to the test process (`--stop-with-fd`), so no node outlives a killed test run. To save time,
+`make integration` forks most nodes and commands instead: see `fork_server`.
 
 Set QUORATE_TEST_PROTOCOL=paxos (or raft, zab, or a list as accepted by `quorate up --protocol`) to run every cluster on
 that protocol instead of the defaults.
@@ -28,9 +29,11 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 from kazoo.retry import KazooRetry
 
+from quorate.__main__ import runs_node
 from quorate.net.port_reservation import PortReservation
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.services.registry import listeners_of
+from tests.support.e2e import fork_server
 
 READY_TIMEOUT_S = 60.0
 """Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
@@ -53,7 +56,7 @@ def eventually(
 ) -> Value:
     """Poll `check` and return its first truthy result.
 
-    By default, the interval grows from 0.02 s to 0.1 s, because polling takes CPU time from the nodes.
+    By default, the interval grows from 0.02 s to 0.25 s, because polling takes CPU time from the nodes.
     On timeout, raise an AssertionError that includes `description`.
     """
     start_s = time.monotonic()
@@ -63,7 +66,7 @@ def eventually(
             return value
         elapsed_s = time.monotonic() - start_s
         assert elapsed_s < within_s, f"timed out after {within_s:g} s waiting until: {description}"
-        pause(every_s or min(0.02 + elapsed_s / 10, 0.1))
+        pause(every_s or min(0.02 + elapsed_s / 8, 0.25))
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +99,7 @@ class Node:
         self.data = config.data
         self.log_path = directory / "node.log"
         self.wrapper = tuple(wrapper)
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | fork_server.ForkedProcess | None = None
         self.config_path = directory / "node.toml"
         self.paused = False
         self.source: Path | None = None
@@ -125,10 +128,14 @@ class Node:
 
     def start(self, stop_fd: int) -> None:
         assert not self.is_running(), f"node {self.node} is already running"
-        arguments = [*self.wrapper, sys.executable, "-m", "quorate", "node", "--config", str(self.config_path)]
+        arguments = ["node", "--config", str(self.config_path), "--stop-with-fd"]
         with self.log_path.open("ab") as log:
+            if fork_server.is_enabled() and not (self.wrapper or self.variables or self.source):
+                fds = [log.fileno(), log.fileno(), stop_fd]
+                self.process = fork_server.server_for_node(self.node).start([*arguments, "3"], fds)
+                return
             self.process = subprocess.Popen(
-                [*arguments, "--stop-with-fd", str(stop_fd)],
+                [*self.wrapper, sys.executable, "-m", "quorate", *arguments, str(stop_fd)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -228,6 +235,7 @@ class Node:
 
     def resident_bytes(self) -> int:
         """Return the resident set size of the process."""
+        assert isinstance(self.process, subprocess.Popen), "to measure memory, use the fixture `new_interpreters`"
         pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
@@ -470,6 +478,8 @@ def same_leadership(first: NodeStatus, second: NodeStatus) -> bool:
 
 def quorate(*arguments: str, within_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
     """Run the CLI in a subprocess, as a user would."""
+    if fork_server.is_enabled() and not runs_node([*arguments]):
+        return fork_server.run_command(arguments, 2 * within_s)
     command = [sys.executable, "-m", "quorate", *arguments]
     return subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=2 * within_s, check=False
