@@ -306,7 +306,7 @@ def edit(path: Path, old: str, new: str) -> None:
 def write_continuously(acknowledged: list[str], stopping: threading.Event) -> None:
     """Write distinct keys. A write that is in flight when its pod stops may have an unknown outcome."""
     with quorate.Client(timeout=TIMEOUT_S) as client:
-        while not stopping.wait(0.02):
+        while not stopping.wait(0.05):
             key = f"written/{uuid.uuid4()}"
             try:
                 client.put(key, "value")

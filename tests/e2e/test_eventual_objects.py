@@ -30,7 +30,7 @@ from tests.support.e2e.cart_cluster import (
     start_nodes,
     wait_for_carts,
 )
-from tests.support.e2e.cluster import Cluster, Node, eventually, running
+from tests.support.e2e.cluster import LOAD_PAUSE_S, Cluster, Node, eventually, running
 from tests.support.e2e.shards import change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -51,7 +51,7 @@ class Views:
 
     def run(self, stopping: threading.Event) -> None:
         random = Random()
-        while not stopping.is_set():
+        while not stopping.wait(LOAD_PAUSE_S):
             node, key = random.choice([*self._cluster.nodes]), random.choice(KEYS)
             try:
                 status = request(node, "POST", f"{key}/view", {}).status

@@ -31,7 +31,7 @@ class EtcdCounter:
         self.acknowledged = 0
 
     def write(self, stopping: threading.Event) -> None:
-        while not stopping.is_set():
+        while not stopping.wait(0.2):  # Each write starts a process.
             if self._etcdctl(self.cluster.nodes, "put", "counter", str(self.acknowledged + 1)) == "OK\n":
                 self.acknowledged += 1
 

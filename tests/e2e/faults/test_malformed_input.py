@@ -19,7 +19,7 @@ from quorate.common.runtime.framing import FrameEncoder
 from quorate.net.peer.handshake import WIRE_VERSION
 from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello, HelloReject
 from quorate.node.config.address import Address
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, pause, running
+from tests.support.e2e.cluster import LOAD_PAUSE_S, READY_TIMEOUT_S, Cluster, Node, eventually, running
 from tests.support.e2e.raw_zookeeper_client import (
     RawClient,
     connect_body,
@@ -47,11 +47,10 @@ def others_unaffected(cluster: Cluster) -> Iterator[None]:
         client = cluster.client([target])
         client.add_listener(states.append)
         client.ensure_path("/others")
-        while not stopping.is_set():
+        while not stopping.wait(LOAD_PAUSE_S):
             version = client.set("/others", b"x" * 100).version
             assert client.get("/others")[1].version == version
             rounds.append(1)
-            pause(0.002)
         client.remove_listener(states.append)
 
     leader = cluster.wait_ready()

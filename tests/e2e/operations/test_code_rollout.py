@@ -103,7 +103,7 @@ class Clients:
                     break
                 self._run_round(client, random)
                 self.round_count += 1
-                pause(0.05)
+                pause(0.15)
         except BaseException:
             self.has_failed = True
             raise

@@ -405,7 +405,7 @@ def test_healthy_cluster_under_load_raises_nothing(site: MonitoredCluster) -> No
 
     def write_continuously(stopping: threading.Event) -> None:
         for node, service in itertools.cycle(itertools.product(NODES, SERVICES)):
-            if stopping.wait(0.01):
+            if stopping.wait(0.1):
                 return
             counts[service] += site.write(service, node, timeout_s=TIMEOUT_S)
 

@@ -21,7 +21,7 @@ from quorate import Client
 from quorate.cli.main import main
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.node.config.config import load_config, render_config
-from tests.support.e2e.cluster import Cluster, eventually, fail, quorate, running, succeed
+from tests.support.e2e.cluster import LOAD_PAUSE_S, Cluster, eventually, fail, quorate, running, succeed
 from tests.support.e2e.up_command import UpCommand
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -64,7 +64,7 @@ def test_enabling_and_disabling_a_service_fails_no_request_of_another(cluster: C
 
     def write(stopping: threading.Event) -> None:
         client = clients.pop()
-        while not stopping.is_set():
+        while not stopping.wait(LOAD_PAUSE_S):
             path = client.create("/load-", b"x" * 100, sequence=True)
             assert client.get(path)[0] == b"x" * 100
             written.append(path)

@@ -16,7 +16,7 @@ import pytest
 import quorate
 from quorate.objects.protocol.slots import key_slot
 from tests.support.e2e import bank
-from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
+from tests.support.e2e.cluster import LOAD_PAUSE_S, READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.e2e.shards import CHANGE_TIMEOUT_S, change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -64,6 +64,7 @@ class Transfers:
                     self.longest_s[self.phase] = round(max(self.longest_s.get(self.phase, 0), duration_s), 2)
                     self._money.update({source: -amount, target: amount})
                     self.count += 1
+                    await asyncio.sleep(random.uniform(0, 2 * CLIENTS * LOAD_PAUSE_S))
 
         async def run_all() -> None:
             await asyncio.gather(*(run_client(Random(number)) for number in range(CLIENTS)))

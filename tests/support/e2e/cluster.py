@@ -38,6 +38,10 @@ from tests.support.e2e import fork_server
 READY_TIMEOUT_S = 60.0
 """Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
 
+LOAD_PAUSE_S = 0.02
+"""The pause between the requests of a background client. Without it, the load would take all CPU time, and slow down
+the operation under test. A test that needs a request in flight at every moment does not pause."""
+
 PROTOCOL = os.environ.get("QUORATE_TEST_PROTOCOL")
 
 SMALL_STORAGE = {"storage": {"segment_bytes": 1 << 16, "snapshot_threshold_bytes": 1 << 17}}

@@ -5,10 +5,11 @@ from __future__ import annotations
 import signal
 import threading
 import time
+from contextlib import suppress
 
 from kazoo.exceptions import ConnectionLoss
 
-from tests.support.e2e.cluster import Cluster, Node, eventually
+from tests.support.e2e.cluster import LOAD_PAUSE_S, Cluster, Node, eventually
 
 
 class CounterClient:
@@ -24,12 +25,11 @@ class CounterClient:
 
     def write(self, stopping: threading.Event) -> None:
         """Write until `stopping` is set. Any error other than a lost connection is raised and fails the test."""
-        while not stopping.is_set():
+        while not stopping.wait(LOAD_PAUSE_S):
             try:
                 self.client.set(self.path, b"%d" % (self.acknowledged + 1))
             except ConnectionLoss:
                 self.connection_losses.append(time.monotonic())
-                stopping.wait(0.005)
                 continue
             self.acknowledged += 1
 
@@ -61,8 +61,6 @@ class Writer:
         self.acknowledged: list[str] = []
 
     def write(self, stopping: threading.Event) -> None:
-        while not stopping.is_set():
-            try:
+        while not stopping.wait(LOAD_PAUSE_S):
+            with suppress(ConnectionLoss):
                 self.acknowledged.append(self.client.create("/made/", bytes(100), sequence=True))
-            except ConnectionLoss:
-                stopping.wait(0.005)

@@ -24,6 +24,7 @@ _UNFINISHED = " <unfinished ...>"
 def strace(output: str, *, slow_syncs_us: int = 0) -> list[str]:
     """Return the command prefix that traces a node. `slow_syncs_us` adds that delay to every fdatasync."""
     command = ["strace", "-f", "-yy", "-xx", "-s", "10000000", "-e", f"trace={TRACED_CALLS}", "-e", "signal=none"]
+    command.append("--seccomp-bpf")  # The other system calls then do not stop the node.
     if slow_syncs_us:
         command += ["-e", f"inject=fdatasync:delay_exit={slow_syncs_us}"]
     # Otherwise libuv would configure its event polling through io_uring, which strace cannot trace.
