@@ -16,9 +16,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 
@@ -42,7 +44,11 @@ def new_background_loop(
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
         return _GreenletLoop()
-    return (factory or asyncio.new_event_loop)()
+    with ExitStack() as stack:
+        if sys.platform == "win32" and threading.current_thread() is threading.main_thread():
+            # Windows' loop takes over the signal wakeup socket, through which the application's own loop sees Ctrl-C.
+            stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(-1))
+        return (factory or asyncio.new_event_loop)()
 
 
 class _GreenletLoop(asyncio.SelectorEventLoop):

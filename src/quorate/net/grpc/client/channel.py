@@ -75,6 +75,7 @@ class Channel:
 
     async def _dial(self) -> ClientConnection:
         connect = partial(asyncio.get_running_loop().create_connection, ClientConnection)
+        connection: ClientConnection
         try:
             transport, connection = await connect_by_name(connect, (self._host, self._port), self._tls)
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"

@@ -14,7 +14,7 @@ from typing import Final
 
 from quorate.common.runtime.log_throttle import LogLimiter
 from quorate.common.security.ip_addresses import parse_ip
-from quorate.net.peer.dialer import resolve
+from quorate.net.resolver import resolve
 from quorate.services.consul.backend import Backend
 
 LOG: Final = logging.getLogger("quorate.consul")
