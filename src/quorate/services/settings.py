@@ -37,7 +37,7 @@ def name_setting(max_length: int) -> Any:
 
 def host_names_setting() -> Any:
     """Declare the `allowed_hosts` of an HTTP listener."""
-    return field(default=(), kw_only=True, metadata={"pattern": HOST_NAME_PATTERN, "expected": HOST_NAMES_RULE})
+    return field(default=(), metadata={"pattern": HOST_NAME_PATTERN, "expected": HOST_NAMES_RULE})
 
 
 def secret_setting() -> Any:

@@ -34,17 +34,17 @@ class EtcdConfig(ServiceConfig):
     """
     max_request_bytes: int = int_setting(3 << 19, 1 << 10, 64 << 20)
     """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""
-    allowed_hosts: tuple[str, ...] = host_names_setting()
-    """Additional host names, without ports, by which HTTP clients reach the service, such as that of a reverse proxy.
-    To prevent DNS rebinding, requests for unknown names get status 421.
-    An empty list allows all names, like etcd's `--host-whitelist`. gRPC requests are not checked.
-    """
     max_txn_ops: int = int_setting(128, 1, 1_000_000)
     """The maximum number of operations in one branch of a transaction. Larger transactions are rejected (etcd's
     `--max-txn-ops`).
     """
     watch_progress_interval_ms: int = int_setting(600_000, 100, 86_400_000)
     """Milliseconds without events after which a watch that requested progress notifications receives one."""
+    allowed_hosts: tuple[str, ...] = host_names_setting()
+    """Additional host names, without ports, by which HTTP clients reach the service, such as that of a reverse proxy.
+    To prevent DNS rebinding, requests for unknown names get status 421.
+    An empty list allows all names, like etcd's `--host-whitelist`. gRPC requests are not checked.
+    """
     auth_token: str = "simple"
     """The type of auth token that users receive when they authenticate: `simple`, or `jwt,...` with the options of
     etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory.
