@@ -7,7 +7,7 @@ known not to have processed it, which makes it safe to retry.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -74,8 +74,8 @@ class Channel:
                 self._connection = await self._dial()
 
     async def _dial(self) -> ClientConnection:
+        connect: Callable[..., Awaitable[tuple[asyncio.Transport, ClientConnection]]]
         connect = partial(asyncio.get_running_loop().create_connection, ClientConnection)
-        connection: ClientConnection
         try:
             transport, connection = await connect_by_name(connect, (self._host, self._port), self._tls)
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
