@@ -63,7 +63,7 @@ def serve_one_request_and_stop(server: quorate.Server, command: list[str]) -> No
             command, stdin=subprocess.DEVNULL, env=variables, pass_fds=[fd], start_new_session=True
         )
     try:
-        with closing(HTTPConnection(*address, timeout=TIMEOUT_S)) as connection:
+        with closing(HTTPConnection(address[0], address[1], timeout=TIMEOUT_S)) as connection:
             connection.request("GET", "/", headers={"Connection": "close"})
             assert connection.getresponse().read() == b"ok"
         process.terminate()

@@ -7,9 +7,9 @@ known not to have processed it, which makes it safe to retry.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from quorate.net.grpc.client.connection import ClientConnection, ClientStream
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
@@ -74,7 +74,6 @@ class Channel:
                 self._connection = await self._dial()
 
     async def _dial(self) -> ClientConnection:
-        connect: Callable[..., Awaitable[tuple[asyncio.Transport, ClientConnection]]]
         connect = partial(asyncio.get_running_loop().create_connection, ClientConnection)
         try:
             transport, connection = await connect_by_name(connect, (self._host, self._port), self._tls)
@@ -91,7 +90,7 @@ class Channel:
         except BaseException:
             connection.abort()
             raise
-        return connection
+        return cast(ClientConnection, connection)
 
     @property
     def is_connected(self) -> bool:
