@@ -13,7 +13,6 @@ import enum
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import groupby
 from operator import attrgetter
 from typing import Final, TypeAlias
 
@@ -134,25 +133,27 @@ class ShardMap(msgspec.Struct, frozen=True, array_like=True):
 
 def balanced_ranges(ranges: Sequence[SlotRange], shards: Sequence[ShardId]) -> tuple[SlotRange, ...]:
     """Return an even assignment of the slots to `shards` that differs from `ranges` in as few slots as possible."""
-    owners = [slots.shard for slots in ranges for _ in range(slots.start, slots.end)]
-    counts = Counter(owners)
+    counts = Counter[ShardId]()
+    for slots in ranges:
+        counts[slots.shard] += slots.end - slots.start
     share, remainder = divmod(SLOT_COUNT, len(shards))
     largest_first = sorted(shards, key=lambda shard: (-counts[shard], shard))
     room = {shard: share + (rank < remainder) for rank, shard in enumerate(largest_first)}
-    surplus = []
-    for slot, shard in enumerate(owners):
-        if room.get(shard):
-            room[shard] -= 1
-        else:
-            surplus.append(slot)
-    receivers = (shard for shard in sorted(room) for _ in range(room[shard]))
-    for slot, shard in zip(surplus, receivers, strict=True):
-        owners[slot] = shard
-    result: list[SlotRange] = []
-    for shard, run in groupby(owners):
-        start = result[-1].end if result else 0
-        result.append(SlotRange(start, start + len([*run]), shard))
-    return tuple(result)
+    assigned: list[SlotRange] = []
+
+    def assign(start: int, end: int, shard: ShardId) -> int:
+        """Give a shard as many of these slots as it has room for, and return the first slot that is left."""
+        if count := min(end - start, room.get(shard, 0)):
+            room[shard] -= count
+            assigned.append(SlotRange(start, start + count, shard))
+        return start + count
+
+    surplus = [(assign(slots.start, slots.end, slots.shard), slots.end) for slots in ranges]
+    receivers = sorted(room, reverse=True)
+    for start, end in surplus:
+        while (start := assign(start, end, receivers[-1])) < end:
+            receivers.pop()
+    return _coalesce(sorted(assigned, key=_START))
 
 
 def _range_of(ranges: Sequence[SlotRange], slot: int) -> SlotRange:
