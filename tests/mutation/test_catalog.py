@@ -14,7 +14,6 @@ from tests.mutation.apply import NotApplicableError, mutate
 from tests.mutation.catalog import ALL, MUTANTS
 from tests.mutation.mutant import Change, Mutant
 from tests.mutation.records import SEEDS_FILE, read_seeds
-from tests.support.marks import integration
 from tests.support.paths import ROOT
 
 
@@ -76,9 +75,8 @@ def run_python(*lines: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize(
-    "name", ["create_after_session_end", *integration("vote_before_fsync", "retry_lost_proposals")]
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["create_after_session_end", "vote_before_fsync", "retry_lost_proposals"])
 def test_import_loads_mutated_module(name: str) -> None:
     result = run_python(
         f"mutant = catalog.MUTANTS[{name!r}]",
@@ -92,6 +90,7 @@ def test_import_loads_mutated_module(name: str) -> None:
     assert result.stdout.strip() == str(name == "create_after_session_end")
 
 
+@pytest.mark.integration
 def test_mutant_applied_too_late_or_never_loaded_is_an_error() -> None:
     late = run_python("import quorate.consensus.raft.state", "apply.apply(catalog.MUTANTS['vote_without_persisting'])")
     assert late.returncode != 0 and "imported before it was applied" in late.stderr

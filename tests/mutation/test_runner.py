@@ -20,6 +20,9 @@ from tests.mutation.runner import MAX_FAILED_CONTROLS, Job, MutantSearch
 from tests.mutation.worker import CONTROL_PREFIX
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.integration
+
+
 CONTROL = CONTROL_PREFIX + "raft/zookeeper"
 FAKE_WORKER = """
 import json, os, signal, sys

@@ -32,6 +32,7 @@ def test_up_serves_keys_and_the_console_until_ctrl_c(tmp_path: Path) -> None:
     assert exit_code == 0, up.output()
 
 
+@pytest.mark.integration
 def test_new_member_joins_over_tls(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(1)
     first, added = cluster.node(0), cluster.new_node(1)
@@ -51,6 +52,7 @@ def test_new_member_joins_over_tls(make_cluster: MakeCluster, tmp_path: Path) ->
     assert cluster.client([added]).get("/greeting")[0] == b"hello"
 
 
+@pytest.mark.integration
 def test_node_takes_scheduled_backups_and_can_be_monitored(make_cluster: MakeCluster, tmp_path: Path) -> None:
     (backups := tmp_path / "backups").mkdir()
     # The first backup is due at once. With a short interval, `doctor` would find it overdue on a busy machine.

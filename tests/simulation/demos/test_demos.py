@@ -8,17 +8,16 @@ import pytest
 
 from quorate.lab.demos.api import DEMO_NAMES, load_demo
 from quorate.lab.player.text import to_json
-from tests.support.marks import integration
 from tests.support.paths import DOCS
 
 MAX_EVENTS = 60
 MAX_WIDTH_PX = 800
 MAX_SVG_BYTES = 50_000
-SLOW_DEMOS = ("consistency-models", "failure-detection", "leases", "choosing")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("broken", [False, True], ids=["correct", "broken"])
-@pytest.mark.parametrize("name", [*(name for name in DEMO_NAMES if name not in SLOW_DEMOS), *integration(*SLOW_DEMOS)])
+@pytest.mark.parametrize("name", DEMO_NAMES)
 def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken: bool) -> None:
     demo = load_demo(name)
     outcome = demo.run(broken)

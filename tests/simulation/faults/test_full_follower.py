@@ -12,6 +12,9 @@ from quorate.lab.simulation.harness.cluster import client_host
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, MAX_APPLY_WAIT_MS
 from tests.support.simulation.fault_cluster import FaultHarness
 
+pytestmark = pytest.mark.integration
+
+
 PATHS = [f"/{number}" for number in range(300)]
 
 

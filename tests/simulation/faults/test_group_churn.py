@@ -13,6 +13,9 @@ from quorate.lab.simulation.runtime.plan import Injection, Plan
 from quorate.node.group_manager import GroupManager
 from quorate.storage.snapshots import SnapshotStore
 
+pytestmark = pytest.mark.integration
+
+
 INJECTIONS = (
     Injection("group-churn", 1.0, 6.0, "", 0.1),
     Injection("snapshot", 2.5, 0.0, "all"),
@@ -22,7 +25,6 @@ INJECTIONS = (
 PLAN = Plan(seed=1, service="etcd", clients=1, operations_per_s=10.0, duration_s=7.0, injections=INJECTIONS)
 
 
-@pytest.mark.integration
 def test_groups_are_created_moved_and_dropped() -> None:
     result = run(PLAN, record=True)
     assert result.violation is None, result.violation
@@ -40,14 +42,13 @@ def plan_with_late_service(position: int) -> Plan:
     return next(plan for plan in plans if (late := choose_late_service(plan, 3)) and late.position == position)
 
 
-@pytest.mark.parametrize("position", [0, *(pytest.param(other, marks=pytest.mark.integration) for other in (1, 2))])
+@pytest.mark.parametrize("position", [0, 1, 2])
 def test_service_is_enabled_during_the_run(position: int) -> None:
     result = run(plan_with_late_service(position))
     assert result.violation is None, result.violation
     assert result.coverage["services enabled"] == 1
 
 
-@pytest.mark.integration
 def test_enabled_service_that_never_listens_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     open_group = GroupManager._open
     monkeypatch.setattr(
@@ -61,7 +62,6 @@ def test_enabled_service_that_never_listens_is_reported(monkeypatch: pytest.Monk
     assert violation is not None and "waiting for all clients to make progress" in violation.text
 
 
-@pytest.mark.integration
 def test_snapshots_that_outlive_their_replica_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SnapshotStore, "remove_all", lambda self, group: None)
     violation = run(PLAN).violation

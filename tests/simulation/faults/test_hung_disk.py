@@ -13,6 +13,8 @@ from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitoring.stall_detector import StallDetector
 from tests.support.simulation.fault_cluster import FaultHarness
 
+pytestmark = pytest.mark.integration
+
 
 def start(nodes: int = 3, *, is_idle: bool = False) -> FaultHarness:
     harness = FaultHarness(nodes)
@@ -93,7 +95,6 @@ def run_with_persistent_hang(protocol: str, target: str, slow_s: float) -> RunRe
 
 @pytest.mark.parametrize("slow_s", [0.0, 1.0], ids=["inline", "threaded"])
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-@pytest.mark.integration
 def test_all_clients_make_progress_while_the_leader_hangs_forever(protocol: str, slow_s: float) -> None:
     result = run_with_persistent_hang(protocol, "leader", slow_s)
     assert (result.violation, result.coverage["served without hung nodes"]) == (None, 1)
@@ -105,7 +106,6 @@ def test_progress_is_not_required_while_a_majority_hangs_forever() -> None:
 
 
 @pytest.mark.parametrize("slow_s", [0.0, 1.0], ids=["inline", "threaded"])
-@pytest.mark.integration
 def test_only_a_restart_ends_a_persistent_hang(slow_s: float) -> None:
     harness = start()
     cluster, follower = harness.cluster, harness.follower()
@@ -120,7 +120,6 @@ def test_only_a_restart_ends_a_persistent_hang(slow_s: float) -> None:
     assert not harness.violations
 
 
-@pytest.mark.integration
 def test_liveness_check_fails_if_clients_stay_on_a_node_that_hangs_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StallDetector, "is_disk_hung", lambda self: False)
     violation = run_with_persistent_hang("raft", "leader", 1.0).violation

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from quorate.lab.simulation.faults import members
-from tests.support.marks import integration
 from tests.support.simulation.fault_cluster import FaultHarness
+
+pytestmark = pytest.mark.integration
 
 
 def _start_harness(seed: str = "members") -> FaultHarness:
@@ -52,7 +53,6 @@ def test_replaced_leader_exits() -> None:
     _settle(harness)
 
 
-@pytest.mark.integration
 def test_removed_node_can_rejoin_with_empty_data_dir() -> None:
     harness = _start_harness()
     for added in (1, 2, 3):
@@ -77,7 +77,7 @@ def test_removal_that_loses_fault_tolerance_requires_force() -> None:
     _settle(harness)
 
 
-@pytest.mark.parametrize("target", ["leader", *integration("follower")])
+@pytest.mark.parametrize("target", ["leader", "follower"])
 def test_node_crashes_during_reconfiguration(target: str) -> None:
     harness = _start_harness()
     harness.inject("crash-during-reconfig", target, 0.0, for_s=8.0)
@@ -88,7 +88,6 @@ def test_node_crashes_during_reconfiguration(target: str) -> None:
     _settle(harness)
 
 
-@pytest.mark.integration
 def test_voter_stays_down_until_newer_voter_is_resynced() -> None:
     harness = _start_harness()
     down_voter = harness.follower()
@@ -127,7 +126,6 @@ def test_wiped_leader_is_resynced_and_votes_again() -> None:
     assert _voters(harness) == [0, 1, 2]
 
 
-@pytest.mark.integration
 def test_wiped_node_can_be_removed_before_it_serves_again() -> None:
     harness = _start_harness()
     node = harness.follower()

@@ -49,6 +49,7 @@ def test_lost_packets_arrive_after_retransmission() -> None:
     assert max(_delays_s(harness, node_host(0), client_host(1))) < RETRANSMISSION_TIMEOUT_S
 
 
+@pytest.mark.integration
 def test_peers_reconnect_after_connection_resets() -> None:
     harness = FaultHarness()
     harness.wait_for_leader()
@@ -149,6 +150,7 @@ def test_halves_partition_can_split_clients() -> None:
     assert len(cut_clients | cut_from_rest) == 10
 
 
+@pytest.mark.integration
 def test_isolated_leader_is_replaced_and_rejoins_as_follower() -> None:
     harness = FaultHarness()
     harness.start_writer(0)

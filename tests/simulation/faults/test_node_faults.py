@@ -12,8 +12,10 @@ from quorate.lab.simulation.runtime.plan import Injection
 from quorate.storage.wal.errors import CorruptWalError
 from quorate.storage.wal.recovery import read_wal_contents
 from quorate.storage.wal.segments import segment_path
-from tests.support.marks import integration
+from tests.support.marks import soak
 from tests.support.simulation.fault_cluster import FaultHarness
+
+pytestmark = pytest.mark.integration
 
 
 def test_crashed_node_is_down_for_the_fault_duration() -> None:
@@ -329,7 +331,7 @@ def test_snapshot_fault_triggers_snapshots() -> None:
         assert harness.cluster.nodes[node].status().groups[0].snapshot_index > 0
 
 
-@pytest.mark.parametrize("nodes", [3, *integration(5)])
+@pytest.mark.parametrize("nodes", [3, *soak(5)])
 def test_leader_churn_deposes_leaders_but_keeps_a_majority(nodes: int) -> None:
     harness = FaultHarness(nodes)
     harness.wait_for_leader()

@@ -93,6 +93,7 @@ def test_only_objects_can_be_sharded() -> None:
     assert "only the objects service" in find_plan_error(Plan(seed=0, shards=2))
 
 
+@pytest.mark.integration
 def test_transactions_commit_while_slots_move() -> None:
     injections = (Injection("reshard", 1.0, 2.0, "", 0.5),)
     plan = Plan(seed=1, service="objects", shards=2, operations_per_s=40, duration_s=3, injections=injections)
@@ -101,6 +102,7 @@ def test_transactions_commit_while_slots_move() -> None:
     assert result.coverage["cross-shard commits"] and result.coverage["slot moves"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("loses_objects", [False, True])
 def test_backups_are_restored_and_checked(loses_objects: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     prepare_restore = ObjectsStore.prepare_restore
@@ -142,6 +144,7 @@ def test_sharded_run_is_deterministic_and_passes_under_all_faults(protocol: str)
     assert first.digest == second.digest
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [ZONE_POWER_LOSS, pytest.param(ZONE_ISOLATION, marks=pytest.mark.soak)])
 def test_cluster_with_data_nodes_survives_loss_of_zone(kind: float) -> None:
     loss = Injection("zone-loss", 5.0, 2.5, amount=kind)

@@ -36,6 +36,9 @@ from quorate.lab.simulation.runtime.violation import Violation
 from tests.support.consensus.random_walk import RandomWalk
 from tests.support.consensus.sim_cluster import Server
 
+pytestmark = pytest.mark.integration
+
+
 STEPS = 3000
 SEEDS = 20
 
@@ -299,7 +302,6 @@ def test_injected_raft_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatc
         assert first_failed_check(raft_checks=False) == general_check
 
 
-@pytest.mark.integration
 def test_commit_by_counting_also_breaks_election_restriction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Leader, "_advance_commit", commit_by_counting)
     monkeypatch.setattr(RaftInvariants, "_check_earlier_term_commit", lambda self, view, last: None)
@@ -307,6 +309,5 @@ def test_commit_by_counting_also_breaks_election_restriction(monkeypatch: pytest
     assert first_failed_check(raft_checks=True) == "election restriction"
 
 
-@pytest.mark.integration
 def test_unmodified_raft_has_no_violations() -> None:
     assert first_failed_check(raft_checks=True) is None

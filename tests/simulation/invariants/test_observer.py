@@ -150,6 +150,7 @@ def test_observer_does_not_change_the_run() -> None:
     assert digests[0] == digests[1]
 
 
+@pytest.mark.integration
 def test_missing_sync_is_detected_on_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     run = ClusterRun(4)
     leader = run.leader()
@@ -175,6 +176,7 @@ def test_data_loss_on_corrupt_disk_is_not_a_violation(monkeypatch: pytest.Monkey
     assert run.violations == []
 
 
+@pytest.mark.integration
 def test_violation_is_reported_once_and_does_not_stop_node() -> None:
     run = ClusterRun(5)
     run.leader()

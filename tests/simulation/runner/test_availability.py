@@ -9,7 +9,6 @@ from quorate.lab.simulation.runner.availability import FailureState, is_availabl
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.textbook.availability import Graph
 from quorate.services.zookeeper.service import ZOOKEEPER
-from tests.support.marks import integration
 
 NODE_1_REACHES_MAJORITY = FailureState(5, frozenset({0, 1, 4}), frozenset({(0, 4)}))
 """A protocol that prefers the highest node ID must discover that node 4 can reach only node 1."""
@@ -22,14 +21,16 @@ def _is_available(state: FailureState, protocol: str, seed: int = 0) -> bool:
         return is_available(state, protocol, ZOOKEEPER, seed)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_available_if_one_node_reaches_a_majority(protocol: str) -> None:
     assert NODE_1_REACHES_MAJORITY.any_node_reaches_majority()
     assert _is_available(NODE_1_REACHES_MAJORITY, protocol)
 
 
-@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
-@pytest.mark.parametrize("state", [TWO_ISOLATED_PAIRS, *integration(TWO_OF_FIVE)], ids=["two pairs", "two nodes"])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("state", [TWO_ISOLATED_PAIRS, TWO_OF_FIVE], ids=["two pairs", "two nodes"])
 def test_unavailable_if_no_node_reaches_a_majority(protocol: str, state: FailureState) -> None:
     assert not state.any_node_reaches_majority()
     assert not _is_available(state, protocol)

@@ -29,6 +29,7 @@ def checks(summaries: Iterator[Summary]) -> dict[int, str]:
     return {summary.plan.seed: summary.check for summary in summaries}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("jobs", [1, 3])
 def test_every_plan_is_run_once(jobs: int) -> None:
     totals = CampaignTotals()
@@ -56,6 +57,7 @@ def test_campaign_digest_is_independent_of_completion_order() -> None:
     assert totals.digest() == reverse.digest() != other.digest()
 
 
+@pytest.mark.integration
 def test_violation_stops_campaign_and_includes_lowest_failing_seed() -> None:
     results = checks(run_campaign(plans(*range(10, 1000)), run_failing_some_seeds, 3))
     assert results[13] == "unlucky"
@@ -63,6 +65,7 @@ def test_violation_stops_campaign_and_includes_lowest_failing_seed() -> None:
     assert len(results) <= 3 + 2 * 3  # the earlier seeds, plus the runs in flight in three workers
 
 
+@pytest.mark.integration
 def test_keep_going_runs_all_plans_and_reports_all_failures() -> None:
     totals = CampaignTotals()
     for summary in run_campaign(plans(*range(10, 20)), run_failing_some_seeds, 2, keep_going=True):
@@ -74,6 +77,7 @@ def test_keep_going_runs_all_plans_and_reports_all_failures() -> None:
     assert totals.failures[13].violated_at_s == 12.5
 
 
+@pytest.mark.integration
 def test_exception_in_run_is_reported_as_violation() -> None:
     summaries = {
         summary.plan.seed: summary for summary in run_campaign(plans(1, 2, 3, 4), run_raising, 1, keep_going=True)
@@ -94,6 +98,7 @@ def test_spinning_run_is_killed_and_other_runs_complete() -> None:
     assert next(summary.text for summary in summaries if summary.check) == "did not finish within 1 s of CPU time"
 
 
+@pytest.mark.integration
 def test_blocked_run_is_killed() -> None:
     def limit_s(plan: Plan) -> float:
         return 0.2 if plan.seed == 1 else 60.0
@@ -101,6 +106,7 @@ def test_blocked_run_is_killed() -> None:
     assert checks(run_campaign(plans(0, 1), run_blocking, 1, limit_s=limit_s)) == {0: "", 1: HANG}
 
 
+@pytest.mark.integration
 def test_dead_worker_is_reported_and_replaced() -> None:
     summaries = {
         summary.plan.seed: summary for summary in run_campaign(plans(0, 1, 2), run_exiting, 1, keep_going=True)
@@ -121,6 +127,7 @@ def test_run_is_retried_if_its_process_is_killed() -> None:
     assert checks(summaries) == {1: HANG}, "the second attempt must run until its time limit"
 
 
+@pytest.mark.integration
 def test_running_twice_detects_nondeterminism() -> None:
     assert checks(run_campaign(plans(*range(6)), run_nondeterministic, 2, keep_going=True)) == dict.fromkeys(
         range(6), ""
@@ -130,12 +137,14 @@ def test_running_twice_detects_nondeterminism() -> None:
     assert len(results) == 6, "each pair of runs must produce one summary"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("run", [run_passing, run_failing_some_seeds])
 def test_running_twice_accepts_deterministic_runs(run: PlanRunner) -> None:
     results = checks(run_campaign(plans(12, 13), run, 1, keep_going=True, twice=True))
     assert results == {12: "", 13: "unlucky" if run is run_failing_some_seeds else ""}
 
 
+@pytest.mark.integration
 def test_closing_campaign_stops_its_workers() -> None:
     summaries = run_campaign(plans(1, 2, 3), run_spinning, 2)
     assert next(summaries).plan.seed == 2, "seed 1 hangs in the other process"

@@ -17,6 +17,7 @@ from quorate.lab.simulation.harness.cluster import client_host
 from quorate.lab.simulation.runner.fault_generator import generate_injections
 from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
 from quorate.lab.simulation.runtime.plan import Injection
+from tests.support.marks import soak
 from tests.support.simulation.fault_cluster import FaultHarness
 
 CONTEXT = FaultContext(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))
@@ -106,6 +107,7 @@ def test_every_fault_works_on_tiny_clusters(nodes: int, clients: int) -> None:
     assert not harness.violations
 
 
+@pytest.mark.integration
 def test_quorum_is_usually_but_not_always_available() -> None:
     step_s, steps, disabled, faulty = 0.25, 0, 0, 0
     for plan in _plans(200):
@@ -158,7 +160,7 @@ def run_with_faults(seed: int, duration_s: float) -> FaultHarness:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", [0, *soak(1)])
 def test_cluster_recovers_from_random_faults(seed: int) -> None:
     harness = run_with_faults(seed, 20.0)
     assert not harness.violations

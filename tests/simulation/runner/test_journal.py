@@ -31,6 +31,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "journal"
 
 
+@pytest.mark.integration
 def test_journal_that_was_cut_at_any_byte_resumes(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.storage.disk.fsync.sync", lambda _: None)
     content = path.read_bytes()

@@ -139,6 +139,7 @@ def test_run_is_independent_of_hash_seed() -> None:
     assert len(digests) == 1
 
 
+@pytest.mark.integration
 def test_run_restores_global_state_and_prints_nothing(capfd: pytest.CaptureFixture[str]) -> None:
     was_enabled, hook = gc.isenabled(), sys.unraisablehook
     run_seed(3, replace(SHORT, duration_s=6.0))
@@ -171,6 +172,7 @@ def test_injections_lie_within_the_safety_phase() -> None:
         )
 
 
+@pytest.mark.integration
 def test_all_services_run_together_with_their_own_groups_clients_and_protocols() -> None:
     injections = (Injection("power-loss", 1.5, 0.5, "leader"),)
     result = run(Plan(seed=1, service="all", clients=6, duration_s=3.0, injections=injections), record=True)

@@ -35,6 +35,7 @@ def shrunk() -> ShrinkProgress:
     return progress
 
 
+@pytest.mark.integration
 def test_only_the_causing_injection_remains(shrunk: ShrinkProgress) -> None:
     assert [(injection.fault, injection.at_s) for injection in shrunk.smallest.plan.injections] == [(POISON, 21.5)]
     assert shrunk.smallest.check == "poisoned", "a smaller plan must fail the same check"
@@ -60,6 +61,7 @@ def test_shrinking_takes_few_runs(shrunk: ShrinkProgress) -> None:
     assert shrunk.tries <= 80
 
 
+@pytest.mark.integration
 def test_result_is_independent_of_job_count(shrunk: ShrinkProgress) -> None:
     progress = ShrinkProgress(failure(run_poisoned, poisoned_plan(40)), max_tries=200)
     shrink(progress, run_poisoned, jobs=1)
@@ -67,6 +69,7 @@ def test_result_is_independent_of_job_count(shrunk: ShrinkProgress) -> None:
     assert progress.tries == shrunk.tries
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("max_tries", [1, 5])
 def test_shrinking_stops_at_max_tries_with_best_result(max_tries: int) -> None:
     failed = failure(run_poisoned, poisoned_plan(40))
@@ -77,6 +80,7 @@ def test_shrinking_stops_at_max_tries_with_best_result(max_tries: int) -> None:
     assert progress.smallest.check == "poisoned"
 
 
+@pytest.mark.integration
 def test_unconditional_failure_shrinks_to_empty_plan() -> None:
     plan = Plan(seed=13, injections=harmless_injections(20))
     progress = ShrinkProgress(failure(run_failing_some_seeds, plan), max_tries=100)
@@ -87,6 +91,7 @@ def test_unconditional_failure_shrinks_to_empty_plan() -> None:
     assert progress.tries <= 15
 
 
+@pytest.mark.integration
 def test_interrupt_keeps_smallest_plan_so_far() -> None:
     progress = ShrinkProgress(failure(run_poisoned, poisoned_plan(40)), max_tries=200)
 
@@ -100,6 +105,7 @@ def test_interrupt_keeps_smallest_plan_so_far() -> None:
     assert CULPRIT in progress.smallest.plan.injections
 
 
+@pytest.mark.integration
 def test_several_causes_are_all_kept() -> None:
     injections = (
         Injection("crash", 1.0, 0.0, "0"),

@@ -366,6 +366,7 @@ def test_stalled_reader_pauses_writer(build: LoopFactory) -> None:
     run(build, main())
 
 
+@pytest.mark.integration
 @on_every_loop
 def test_large_transfer_alternates_pause_and_resume_without_loss(build: LoopFactory) -> None:
     async def main() -> None:

@@ -440,6 +440,7 @@ def test_failing_sync_raises_io_error() -> None:
     assert len(crash_states(disk)) == 2
 
 
+@pytest.mark.integration
 def test_failed_sync_marks_unwritten_pages_clean() -> None:
     ends = set[bytes]()
     for seed in range(8):

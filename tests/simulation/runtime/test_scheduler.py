@@ -19,7 +19,7 @@ from quorate.lab.simulation.runtime.disk import SimulatedDisk
 from quorate.lab.simulation.runtime.machine import EPOCH_MS, MachineLost
 from quorate.lab.simulation.runtime.scheduler import DeadlockError, Simulation, UnhandledError
 from tests.support.event_loops import Recorder
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 SERVER, CLIENT = "10.0.0.1", "10.0.1.1"
 PORT = 2181
@@ -478,7 +478,8 @@ def test_digest_depends_on_content_and_timing() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("scenario", "processes"), [(cluster_digest, 2), *integration((cluster_digest, 3), (run_echo_scenario, 3))]
+    ("scenario", "processes"),
+    [(cluster_digest, 2), (run_echo_scenario, 2), *soak((cluster_digest, 3), (run_echo_scenario, 3))],
 )
 def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int], object], processes: int) -> None:
     script = (

@@ -118,6 +118,7 @@ def test_html_matches_golden_file(run: Callable[[], list[TraceEvent]], request: 
 # --- text rendering ------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @given(runs(), st.integers(60, 160), st.booleans())
 def test_every_event_is_one_row_with_its_mark_in_its_column(trace: Trace, width: int, ascii_only: bool) -> None:
     events = trace.events
@@ -220,6 +221,7 @@ def test_columns_are_nodes_then_clients_by_number() -> None:
 # --- HTML rendering ------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @given(runs(), st.data())
 def test_every_event_appears_once_in_svg_and_once_in_table(trace: Trace, data: st.DataObject) -> None:
     violation = data.draw(st.sampled_from(trace.events)) if trace.events else None
@@ -243,6 +245,7 @@ def test_every_event_appears_once_in_svg_and_once_in_table(trace: Trace, data: s
             assert cells[7] == trace.order(event, violation).value
 
 
+@pytest.mark.integration
 @given(runs())
 def test_arrows_run_from_mark_to_mark(trace: Trace) -> None:
     page = ElementTree.fromstring(render_html(trace.events, REPORT, None))
@@ -314,6 +317,7 @@ def test_violation_without_causal_past_dims_no_events(place: str) -> None:
     assert [row.get("class") for row in page.iter(f"{HTML}tr")] == [None, "past", "past", "here"]
 
 
+@pytest.mark.integration
 def test_window_of_large_run_is_rendered() -> None:
     trace = Trace()
     for step in range(2000):
@@ -355,6 +359,7 @@ def svg_labels(svg: str) -> list[str]:
     return [text.text or "" for text in texts if "label" in text.get("class", "")]
 
 
+@pytest.mark.integration
 @given(runs(), st.booleans())
 def test_svg_labels_stay_inside_the_image_and_do_not_overlap(trace: Trace, show_clocks: bool) -> None:
     image = ElementTree.fromstring(render_svg(trace.events, show_clocks=show_clocks))

@@ -7,6 +7,9 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
+
 pytest_plugins = ["pytester"]
 
 EXAMPLE_TESTS = """

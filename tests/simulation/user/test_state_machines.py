@@ -13,7 +13,6 @@ from examples.simulate_counter import Counter, check_exactly_once, increment, re
 from quorate.lab.checking.history import Operation
 from quorate.lab.checking.models import IMPOSSIBLE, Action, Model, State
 from quorate.lab.simulation.user import ClientWorld, Simulate, StateMachineClient
-from tests.support.marks import integration
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed
 
@@ -33,6 +32,7 @@ def _read(operation: Operation) -> Action:
 COUNTER = Model("counter", 0, {"increment": _increment, "read": _read}, str)
 
 
+@pytest.mark.integration
 def test_counter_passes_under_all_faults(simulate: Simulate) -> None:
     coverage = simulate(
         client=increment,
@@ -46,6 +46,7 @@ def test_counter_passes_under_all_faults(simulate: Simulate) -> None:
     assert coverage["increment"] and coverage["read"] == 1
 
 
+@pytest.mark.integration
 def test_register_is_linearizable(simulate: Simulate) -> None:
     coverage = simulate(
         user_code.use_register, state_machine=user_code.Register, model="register", seeds=1, duration_s=6
@@ -61,15 +62,14 @@ def test_same_seed_gives_same_run() -> None:
     assert run_once() == run_once()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("machine", "check", "expected_text"),
     [
         (user_code.RandomResultCounter, "state machine agreement", "command 1, b'increment'"),
         (user_code.RaisingCounter, "state machine failed", "ZeroDivisionError: seven"),
-        *integration(
-            (user_code.LocalClockCounter, "state machine agreement", "commands, the snapshot of node 0 is b'"),
-            (user_code.StrResultCounter, "state machine failed", "TypeError: the result must be bytes, got 'no bytes'"),
-        ),
+        (user_code.LocalClockCounter, "state machine agreement", "commands, the snapshot of node 0 is b'"),
+        (user_code.StrResultCounter, "state machine failed", "TypeError: the result must be bytes, got 'no bytes'"),
     ],
 )
 def test_buggy_state_machine_is_detected(machine: type[Counter], check: str, expected_text: str) -> None:
@@ -79,14 +79,13 @@ def test_buggy_state_machine_is_detected(machine: type[Counter], check: str, exp
     assert expected_text in str(failed.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("machine", "expected_text"),
     [
         (user_code.IncompleteSnapshotCounter, "returned b'"),
-        *integration(
-            (user_code.AdditiveRestoreCounter, "was restored from the snapshot b'"),
-            (user_code.StaleStateCounter, "was restored from the snapshot b'"),
-        ),
+        (user_code.AdditiveRestoreCounter, "was restored from the snapshot b'"),
+        (user_code.StaleStateCounter, "was restored from the snapshot b'"),
     ],
 )
 def test_buggy_snapshot_is_detected(machine: type[Counter], expected_text: str) -> None:
@@ -96,6 +95,7 @@ def test_buggy_snapshot_is_detected(machine: type[Counter], expected_text: str) 
     assert expected_text in str(failed.value)
 
 
+@pytest.mark.integration
 def test_final_check_compares_full_states() -> None:
     """Each replica has a unique number that appears in its snapshot but in no result.
 
@@ -149,6 +149,7 @@ def test_retry_after_unknown_outcome_is_detected() -> None:
     assert "WARNING" not in text
 
 
+@pytest.mark.integration
 def test_stale_cached_read_fails_linearizability_check() -> None:
     with pytest.raises(Failed, match=r"(?s)check    linearizability.*invalid as a register:.* read from "):
         user_code.simulate()(
@@ -182,6 +183,7 @@ async def _failing_client(world: ClientWorld) -> None:
     pytest.fail("the client's own verdict")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("client", "text"),
     [
@@ -307,6 +309,7 @@ def test_empty_command_line_seeds_are_rejected() -> None:
         replace(user_code.simulate(), seeds=())(increment, state_machine=Counter)
 
 
+@pytest.mark.integration
 def test_check_may_return_single_string() -> None:
     def return_string(_: object) -> str:
         return "wrong all over"

@@ -20,6 +20,9 @@ from quorate.lab.simulation.workloads.etcd.workload import EtcdClients
 from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.net.wire.etcd import etcd_pb2 as pb
 
+pytestmark = pytest.mark.integration
+
+
 EXPECTED_COVERAGE = (
     *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
     *("watches created", "watches resumed", "watches cancelled", "watch events", "progress notifications"),
@@ -53,7 +56,6 @@ def faulty_run() -> tuple[EtcdClients, Counter[str], str]:
     return workload, result.coverage, result.digest
 
 
-@pytest.mark.integration
 def test_run_with_faults_is_linearizable_and_reaches_coverage(
     faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:
@@ -80,7 +82,6 @@ def test_tampered_history_is_detected(faulty_run: tuple[EtcdClients, Counter[str
         read.response.kvs[0].value = value
 
 
-@pytest.mark.integration
 def test_recording_does_not_change_the_run(
     faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:
@@ -102,7 +103,6 @@ def test_run_works_with_few_clients_and_operations() -> None:
     assert 60 < result.coverage["operations"] < 200
 
 
-@pytest.mark.integration
 def test_auth_is_enabled_while_clients_run() -> None:
     result = run(Plan(seed=5, service="etcd", duration_s=7.0, clients=5))
     assert result.violation is None, result.violation

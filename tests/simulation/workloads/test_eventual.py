@@ -16,10 +16,11 @@ from quorate.lab.simulation.workloads.eventual.history import (
     RequestRecord,
 )
 from quorate.services.objects.eventual.requests import Replicas
-from tests.support.marks import integration
+from tests.support.marks import soak
 
 
-@pytest.mark.parametrize(("nodes", "shards", "duration_s"), [(3, 1, 4.0), *integration((5, 3, 20.0))])
+@pytest.mark.integration
+@pytest.mark.parametrize(("nodes", "shards", "duration_s"), [(3, 1, 4.0), (5, 3, 8.0), *soak((5, 3, 20.0))])
 def test_eventual_workload_passes_under_all_faults(nodes: int, shards: int, duration_s: float) -> None:
     options = PlanOptions(service="eventual", nodes=nodes, shards=shards, duration_s=duration_s, operations_per_s=50)
     missing = {"writes at level one", "overlapping quorums", "boards deleted"}

@@ -8,10 +8,10 @@ from quorate.lab.simulation.runner.run import PlanOptions, run_seed
 from quorate.lab.simulation.runtime import machine
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
-from tests.support.marks import integration
 
 
-@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
     assert result.violation is None

@@ -17,11 +17,13 @@ from quorate.net.wire.etcd.etcd_pb2 import LeaseKeepAliveResponse
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed
 
+pytestmark = pytest.mark.integration
+
+
 TTL_S = 3.0
 SHORT = PlanOptions(service="recipes", clients=5, duration_s=10.0)
 
 
-@pytest.mark.integration
 def test_recipes_workload_passes() -> None:
     result = run_seed(1, SHORT)
     assert result.violation is None, result.violation
@@ -41,7 +43,6 @@ async def _count_restarts(world: ClientWorld) -> None:
     world.coverage["lives"] = len(starts)
 
 
-@pytest.mark.integration
 def test_killed_client_is_restarted(simulate: Simulate) -> None:
     coverage = simulate(_count_restarts, service="etcd", seeds=1, clients=3, duration_s=10, faults=["crash"])
     assert coverage["clients crashed"]
@@ -104,7 +105,6 @@ async def _write_without_fencing(world: ClientWorld) -> None:
             world.progress()
 
 
-@pytest.mark.integration
 def test_lock_without_fencing_is_detected() -> None:
     with pytest.raises(Failed, match=r"check    order\n  message  a stale holder wrote"):
         user_code.simulate()(

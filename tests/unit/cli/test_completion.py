@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.marks import integration
 from tests.support.paths import DOCS
 from tests.support.programs import require_program
 
@@ -27,7 +26,8 @@ REQUEST_COMPLETION = {
 }
 
 
-@pytest.mark.parametrize("shell", ["bash", *integration(*sorted(REQUEST_COMPLETION.keys() - {"bash"}))])
+@pytest.mark.integration
+@pytest.mark.parametrize("shell", REQUEST_COMPLETION)
 def test_shell_completes_command_name(tmp_path: Path, shell: str) -> None:
     require_program(shell)
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}

@@ -47,12 +47,14 @@ def test_start_never_overwrites() -> None:
     assert Path("raft_rules.py").read_text() == "my work"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", EXERCISES)
 def test_reference_solution_passes(name: str) -> None:
     assert check(reference(name), exit_code=0).startswith("Passed")
     assert os.listdir() == ["mine.py"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "change"),
     [
@@ -66,6 +68,7 @@ def test_correct_solution_with_other_answers_passes(name: str, change: tuple[str
     check(edit(reference(name), change), exit_code=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "violated", "max_steps"),
     [
@@ -86,6 +89,7 @@ def test_starter_fails_with_a_short_run_for_the_player(name: str, violated: str,
     assert f"{violated}: " in page.read_text(encoding="utf-8")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "change", "violated"),
     [
@@ -111,12 +115,14 @@ def test_wrong_solution_is_explained(name: str, change: tuple[str, str], violate
     assert f"Failed: {EXERCISES[name].explanations[violated]} {violated}: " in " ".join(output.split())
 
 
+@pytest.mark.integration
 def test_old_raft_entry_on_four_of_five_nodes_can_be_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.lab.exercises.check._shrink", lambda exercise, new_trial, failure: failure)
     source = edit(reference(RAFT), ("== leader_term", "== leader_term or copies > cluster_size // 2 + 1"))
     assert "leader completeness: node 5 was elected in term 4" in check(source)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("at_import", [False, True])
 @pytest.mark.parametrize(
     ("code", "message"),
@@ -154,6 +160,7 @@ def test_output_helps_to_debug(old: str, new: str, message: str) -> None:
     assert message in check(edit(starter(LOCK), (old, new)))
 
 
+@pytest.mark.integration
 def test_ctrl_c_leaves_no_traceback_and_no_process() -> None:
     Path("mine.py").write_text("import os, signal\nos.killpg(0, signal.SIGINT)\nsignal.pause()")
     with subprocess.Popen(

@@ -64,6 +64,7 @@ def test_ctrl_c_during_startup_prints_no_traceback(
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.integration
 def test_commands_import_only_what_they_need() -> None:
     """For fast startup, `quorate --version` and `quorate status` import no uvloop, storage or consensus code."""
     program = (

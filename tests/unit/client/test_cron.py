@@ -63,6 +63,7 @@ def test_failed_or_lost_run_is_repeated_until_no_attempt_is_left(address: str) -
             assert (run.scheduled_at.day, run.attempt) == (3, 1)
 
 
+@pytest.mark.integration
 def test_waiting_clients_get_different_runs(address: str) -> None:
     async def take_run() -> datetime:
         async with quorate.AsyncClient(address) as client, client.cron("shared", "* * * * * *") as run:

@@ -87,6 +87,7 @@ def run(server: quorate.Server, scenario: Callable[[quorate.AsyncObjects], Corou
     return asyncio.run(main())
 
 
+@pytest.mark.integration
 def test_batched_requests_have_the_results_of_single_ones(server: quorate.Server, network: Network) -> None:
     async def session(bank: quorate.AsyncObjects, key: str, number: int) -> list[object]:
         outcomes: list[object] = []
@@ -163,6 +164,7 @@ def test_calls_take_effect_once_if_their_batch_is_refused_or_its_response_is_los
     run(server, scenario)
 
 
+@pytest.mark.integration
 def test_invalid_batch_executes_nothing(server: quorate.Server) -> None:
     valid = ["POST", "/account/a/add", "", '{"amount": 1}']
     routes = "POST /-/batch", "GET /-/tasks", "GET /account", "GET /account/a?x", "GET /account/\n", "DELETE /account/a"

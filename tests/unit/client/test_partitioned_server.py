@@ -43,6 +43,7 @@ def random_selecting_first_member() -> Random:
     return Random(next(seed for seed in range(100) if Random(seed).randrange(0, 3) == 0))
 
 
+@pytest.mark.integration
 def test_concurrent_writes_are_retried_on_another_node_exactly_once(addresses: list[str]) -> None:
     async def write(client: quorate.AsyncClient, number: int) -> None:
         await asyncio.sleep(number * 0.001)  # stagger the writes so that one is in flight at failover

@@ -84,12 +84,14 @@ def test_short_timeout_still_gets_ready_job_and_free_lock(quorate_server: quorat
         assert client.lock("a").acquire(timeout=1e-6)
 
 
+@pytest.mark.integration
 def test_client_can_be_closed_after_server_stops(quorate_server: quorate.Server) -> None:
     with quorate.Client(quorate_server.address) as client:
         client.lock("a").acquire()
         quorate_server.stop()
 
 
+@pytest.mark.integration
 def test_unavailable_error_suggests_quorate_up(address: str) -> None:
     with (
         quorate.Client(address) as client,

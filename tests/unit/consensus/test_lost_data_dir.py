@@ -30,6 +30,7 @@ def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: i
     return walk
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("min_walks", [1, *soak(3)])
 @pytest.mark.parametrize("profile", DATA_LOSS_PROFILES)
 @pytest.mark.parametrize("protocol", PROTOCOLS)

@@ -74,6 +74,7 @@ def vector_clocks(steps: list[Step]) -> list[VectorClock]:
 CROSSING = [Step("p", None), Step("q", None), Step("p", 1), Step("q", 0), Step("r", 2)]
 
 
+@pytest.mark.integration
 @given(runs())
 @example(CROSSING)
 def test_a_lamport_clock_never_contradicts_happens_before(steps: list[Step]) -> None:
@@ -85,6 +86,7 @@ def test_a_lamport_clock_never_contradicts_happens_before(steps: list[Step]) -> 
                 assert stamps[a] < stamps[b]
 
 
+@pytest.mark.integration
 @given(runs())
 @example(CROSSING)
 def test_lamport_stamps_order_all_events(steps: list[Step]) -> None:
@@ -96,6 +98,7 @@ def test_lamport_stamps_order_all_events(steps: list[Step]) -> None:
         assert not any(before[event][earlier] for earlier in order[:rank])
 
 
+@pytest.mark.integration
 @given(runs())
 @example(CROSSING)
 def test_vector_order_is_exactly_happens_before(steps: list[Step]) -> None:

@@ -197,6 +197,7 @@ def with_server(
     return simulation.run(simulation.boot("10.0.0.1"), exchange())
 
 
+@pytest.mark.integration
 def test_request_handling_pauses_while_client_does_not_read() -> None:
     """The client pipelines 1,000 requests, and each response is about 100 times as large as its request."""
     handled_paths: list[str] = []

@@ -34,6 +34,7 @@ def send_and_wait_for_close(address: str, data: bytes) -> None:
             pass
 
 
+@pytest.mark.integration
 def test_error_in_a_shared_callback_stops_the_node_and_closes_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchManager, "_catch_up", raise_bug)
     head = b"POST /v3/watch HTTP/1.1\r\nHost: test\r\nContent-Length: %d\r\n\r\n" % len(WATCH_FROM_REVISION_1)

@@ -14,6 +14,9 @@ from quorate.services.membership.commands import Add
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
 
+pytestmark = pytest.mark.integration
+
+
 FORMATS = {
     "quorate.common.runtime.format_version.NEWEST": f"identity.json has format {NEWEST}",
     "quorate.storage.wal.segments.FORMAT_VERSION": r"log/0+1\.segment has format 3",

@@ -15,7 +15,7 @@ from quorate.consensus.paxos.ballots import round_of
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols
 from quorate.storage.disk.api import DiskFullError
-from tests.support.marks import integration, soak
+from tests.support.marks import soak
 from tests.support.node.simulated_cluster import PROTOCOL, ZooKeeperCluster, endpoint_of
 
 ELECTION_TIMEOUT_S = 0.3
@@ -46,7 +46,8 @@ def stop(cluster: ZooKeeperCluster, nodes: Sequence[int]) -> list[int]:
     return stopped
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, *integration(5)])
+@pytest.mark.integration
+@pytest.mark.parametrize("count", [1, 2, 3, 5])
 def test_stopping_all_nodes_does_not_wait_for_a_leadership_transfer(count: int) -> None:
     for seed in range(5):
         cluster = ZooKeeperCluster(count, seed)
@@ -57,6 +58,7 @@ def test_stopping_all_nodes_does_not_wait_for_a_leadership_transfer(count: int) 
         assert sorted(stopped) == [*range(count)], f"seed {seed}"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("delay_ms", [0, 1, 2, 5, 20])
 @pytest.mark.parametrize("seed", [0, *soak(1, 2, 3)])
 def test_stopping_leader_transfers_to_a_node_that_is_not_stopping(seed: int, delay_ms: int) -> None:
@@ -81,6 +83,7 @@ def test_stopping_leader_transfers_to_a_node_that_is_not_stopping(seed: int, del
     cluster.close()
 
 
+@pytest.mark.integration
 def test_stopping_leader_can_transfer_to_a_restarted_peer() -> None:
     """A node that stopped earlier becomes eligible as a successor again after it restarts."""
     cluster = ZooKeeperCluster(3)

@@ -32,6 +32,7 @@ def cluster() -> Iterator[Cluster]:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: Cluster) -> None:
     before = [group.leadership for group in cluster.nodes[0].groups()]
     group = cluster.create()
@@ -62,6 +63,7 @@ def test_dropped_group_frees_its_memory_budget(cluster: Cluster, monkeypatch: py
     assert cluster.nodes[0].memory.used_bytes == 0
 
 
+@pytest.mark.integration
 def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(cluster: Cluster) -> None:
     group = cluster.create()
     cluster.append(group, b"one")
@@ -84,6 +86,7 @@ def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(clust
     assert not started and not cluster.holders(group)
 
 
+@pytest.mark.integration
 def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -> None:
     cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))
@@ -96,6 +99,7 @@ def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -
     cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None)
 
 
+@pytest.mark.integration
 def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> None:
     everywhere, explicit = cluster.create(), cluster.create((0, 1, 2))
     for group in (everywhere, explicit):
@@ -117,9 +121,8 @@ def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> 
     assert cluster.holders(explicit) == {0, 1, 2} and cluster.holders(SERVICE_GROUP) == {0, 1, 2, 3}
 
 
-@pytest.mark.parametrize(
-    "protocol", ["raft", *(pytest.param(name, marks=pytest.mark.integration) for name in ("paxos", "zab"))]
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -> None:
     group = cluster.create((0, 1, 2), protocol)
     cluster.append(group, b"one")
@@ -141,6 +144,7 @@ def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -
     assert cluster.replica(2, group) is restarted
 
 
+@pytest.mark.integration
 def test_messages_to_or_from_an_earlier_replica_are_ignored(cluster: Cluster) -> None:
     group = cluster.create((0, 1, 2))
     cluster.move(group, (0, 1))
@@ -159,6 +163,7 @@ def test_messages_to_or_from_an_earlier_replica_are_ignored(cluster: Cluster) ->
     assert is_delivered(2, 0, OpenedEnvelope(2, 0, note)) and not is_delivered(2, 0, note)
 
 
+@pytest.mark.integration
 def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: Cluster) -> None:
     returning, dropped = cluster.create((0, 1, 2)), cluster.create()
     for group in (returning, dropped):
@@ -180,6 +185,7 @@ def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: Clu
     assert cluster.stored_groups(2) == {CLUSTER_GROUP, SERVICE_GROUP, returning}
 
 
+@pytest.mark.integration
 def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster) -> None:
     clashing = Service("second", ZOOKEEPER.create_store, ZOOKEEPER.create_frontend)
     services = [
@@ -206,6 +212,7 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
     assert not cluster.nodes[1].status().service_problems
 
 
+@pytest.mark.integration
 def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: Cluster) -> None:
     def rejection(change: Add | Promote | Remove) -> str:
         request = cluster.nodes[0].operations.change_membership(change, force=True)
@@ -255,6 +262,7 @@ def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> No
     cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None, 5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 16))])
 def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
     cluster = Cluster(seed=seed)
@@ -317,6 +325,7 @@ def test_group_is_dropped_during_its_snapshot(cluster: Cluster) -> None:
     cluster.wait_for(lambda: SnapshotStore(disk).newest(CLUSTER_GROUP))
 
 
+@pytest.mark.integration
 def test_leadership_moves_only_to_a_node_that_can_serve(cluster: Cluster) -> None:
     broken = {0, 1, 2}
     cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="broken" if node in broken else "")
@@ -332,6 +341,7 @@ def test_leadership_moves_only_to_a_node_that_can_serve(cluster: Cluster) -> Non
     cluster.wait_for(lambda: cluster.leader(group) == repaired or None, 5)
 
 
+@pytest.mark.integration
 def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
     group = cluster.create((0, 1))
     cluster.append(group, b"one")
@@ -372,6 +382,7 @@ def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster)
     assert cluster.stored_groups(2) == {CLUSTER_GROUP, group}
 
 
+@pytest.mark.integration
 def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(cluster: Cluster) -> None:
     cluster.create()
     cluster.execute(DropGroup(SERVICE_GROUP))

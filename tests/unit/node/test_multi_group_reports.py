@@ -40,6 +40,7 @@ def wait_for_leader_among(cluster: Cluster, group: int, nodes: Iterable[int], ti
     return cluster.wait_for(lambda: next((r.node_id for r in replicas if r.is_ready_leader()), None), timeout_s)
 
 
+@pytest.mark.integration
 def test_leader_is_cut_off_from_one_follower_after_the_other(protocol: str) -> None:
     """tikv/tikv#16429: the stale follower could not win, and the current one slept on, so no leader was elected."""
     cluster, group, (leader, stale, current) = sleeping_group(protocol)
@@ -52,6 +53,7 @@ def test_leader_is_cut_off_from_one_follower_after_the_other(protocol: str) -> N
     cluster.wait_for_data(group, [stale, current], b".onetwo")
 
 
+@pytest.mark.integration
 def test_disk_of_a_sleeping_leader_hangs(protocol: str) -> None:
     """tikv/tikv#18916: the node still sent heartbeats, so its sleeping groups failed over only after ten minutes."""
     cluster, group, (leader, *followers) = sleeping_group(protocol)
@@ -68,6 +70,7 @@ def test_disk_of_a_sleeping_leader_hangs(protocol: str) -> None:
     cluster.wait_for_data(group, followers, b".onetwo")
 
 
+@pytest.mark.integration
 def test_sleeping_peers_are_not_reported_as_down(protocol: str) -> None:
     """tikv/tikv#10017: time asleep counted as time without a response, which misled the placement of replicas."""
     cluster, _, nodes = sleeping_group(protocol)
@@ -79,6 +82,7 @@ def test_sleeping_peers_are_not_reported_as_down(protocol: str) -> None:
         assert not assess_change(node.members, Remove(0, 2), peers.connected_nodes(), peers.lags()).before.unreachable
 
 
+@pytest.mark.integration
 def test_leadership_moves_to_a_follower_that_was_unreachable_during_sleep(protocol: str) -> None:
     """cockroachdb/cockroach#103828: the follower stayed marked as behind, so that transfers to it were refused."""
     cluster, group, (leader, follower, _) = sleeping_group(protocol)
@@ -92,6 +96,7 @@ def test_leadership_moves_to_a_follower_that_was_unreachable_during_sleep(protoc
     wait_for_leader_among(cluster, group, [follower], TIMEOUT_S)
 
 
+@pytest.mark.integration
 def test_restarted_node_needs_a_snapshot_of_a_sleeping_group(protocol: str) -> None:
     """cockroachdb/cockroach#37906: the snapshot was sent only once a request woke the group, and that request hung."""
     cluster, group, (*others, returning) = sleeping_group(protocol)
@@ -112,6 +117,7 @@ def test_restarted_node_needs_a_snapshot_of_a_sleeping_group(protocol: str) -> N
     cluster.close()
 
 
+@pytest.mark.integration
 def test_removed_replicas_cannot_elect_a_leader_among_themselves(protocol: str) -> None:
     """cockroachdb/cockroach#1865: nodes that missed their removal are a quorum of the configuration that they know."""
     cluster = Cluster(5)

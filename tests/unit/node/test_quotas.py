@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.consul_cluster import Cluster
 
 
+@pytest.mark.integration
 def test_every_node_enforces_the_smallest_quota_even_while_its_node_is_down() -> None:
     cluster = Cluster()
     small, leader = cluster.follower, cluster.leader

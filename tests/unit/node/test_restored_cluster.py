@@ -16,7 +16,6 @@ from quorate.services.objects.store.commands import EnableOutbound, RetryTask
 from quorate.services.objects.store.store import ObjectsStore
 from tests.formats.service_samples import NOW_MS, SERVICES
 from tests.support.etcd.store_helpers import apply, put
-from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
 
@@ -69,7 +68,8 @@ def test_objects_get_new_revisions_and_outbound_requests_are_paused() -> None:
     assert not store.outbound_paused
 
 
-@pytest.mark.parametrize("protocol", ["zab", *integration("raft", "paxos")])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["zab", "raft", "paxos"])
 def test_recovered_cluster_never_reuses_a_zxid_and_grows(protocol: str) -> None:
     cluster = ZooKeeperCluster(3, spares=1, protocol=protocol)
     cluster.start_all()

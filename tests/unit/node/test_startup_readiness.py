@@ -9,6 +9,8 @@ from quorate.services.membership.commands import Add
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.zookeeper_clients import make_client
 
+pytestmark = pytest.mark.integration
+
 
 class PopulatedCluster(ZooKeeperCluster):
     """A running three-node cluster that contains 300 znodes."""

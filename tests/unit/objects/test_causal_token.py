@@ -32,6 +32,7 @@ def by_slot(contexts: Iterable[SlotContext]) -> set[tuple[int, Dot]]:
     }
 
 
+@pytest.mark.integration
 @given(RANGES, RANGES)
 def test_merge_takes_the_union_and_leaves_the_fewest_ranges(left: list[SlotContext], right: list[SlotContext]) -> None:
     merged = merge_contexts(left + right)
@@ -41,6 +42,7 @@ def test_merge_takes_the_union_and_leaves_the_fewest_ranges(left: list[SlotConte
     assert all(a.end < b.start or (a.end == b.start and a.context != b.context) for a, b in pairwise(merged))
 
 
+@pytest.mark.integration
 @given(st.lists(RANGES, max_size=4), st.integers(0, SLOTS))
 def test_session_equals_the_merge_of_all_responses(responses: list[list[SlotContext]], slot: int) -> None:
     session = CausalSession()
@@ -120,6 +122,7 @@ def test_token_of_all_shards_fits_in_a_header(node_count: int, write_count: int,
     assert parse_client_token(str(token)) == token
 
 
+@pytest.mark.integration
 def test_token_of_an_old_cluster_fits_in_a_header() -> None:
     token = token_of_all_shards(100, 10**6)
     for part in token.contexts:
@@ -143,6 +146,7 @@ def test_largest_indexes_of_all_shards_fit_in_three_kibibytes() -> None:
     assert parse_client_token(str(token)).strong == token
 
 
+@pytest.mark.integration
 def test_damaged_compressed_token_raises_only_value_errors() -> None:
     text = str(token_of_all_shards(15, 1000))
     for offset in range(0, len(text), 67):

@@ -144,6 +144,7 @@ def test_fields_round_trip_as_plain_json() -> None:
 calls = st.builds(call, st.sampled_from(["add", "remove", "fail"]), item=st.sampled_from("ab"))
 
 
+@pytest.mark.integration
 @given(st.lists(calls, max_size=8))
 def test_batch_equals_its_successful_calls_run_singly(batch: list[Call]) -> None:
     batched: Entries = {

@@ -196,6 +196,7 @@ class Hook(quorate.Object):
         self.later().post(url, None, {"Authorization": Secret("key"), "idempotency-key": "mine"})
 
 
+@pytest.mark.integration
 def test_request_to_an_unlisted_host_becomes_a_dead_letter() -> None:
     cluster = Cluster(served=[Hook], settings=ObjectsConfig(outbound_allow_list=("a.example",)))
     cluster.statuses = [200]

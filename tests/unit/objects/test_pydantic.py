@@ -397,6 +397,7 @@ async def repeat(t: quorate.Transaction, line: Line) -> None:
     t.later().call(Basket.add, "ann", line)
 
 
+@pytest.mark.integration
 def test_cluster_commits_models_that_methods_transactions_and_tasks_change() -> None:
     cluster, ann = Cluster(served=(Basket, repeat)), ObjectName("basket", "ann")
     frontend = cluster.frontend(0)
@@ -441,6 +442,7 @@ def test_queue_and_configuration_keep_every_field() -> None:
         assert Login.model_validate(client.config("shop")["login"]) == LOGIN
 
 
+@pytest.mark.integration
 def test_pydantic_is_not_imported_unless_user_code_imports_it() -> None:
     code = (
         "import sys, quorate, quorate.client.objects.client; from quorate.objects.model.loader import UserCode\n"

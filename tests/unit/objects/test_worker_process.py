@@ -134,6 +134,7 @@ def run_scenario(tmp_path: Path) -> Callable[[Callable[[WorkerHarness], Awaitabl
     return lambda scenario: asyncio.run(main(scenario))
 
 
+@pytest.mark.integration
 def test_runaway_call_is_stopped_and_fails(
     run_scenario: Callable[[Callable[[WorkerHarness], Awaitable[None]]], None], tmp_path: Path
 ) -> None:
@@ -172,6 +173,7 @@ def test_runaway_call_is_stopped_and_fails(
     assert has_exited(child)
 
 
+@pytest.mark.integration
 def test_user_code_logs_in_the_format_of_its_node(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "speaker.py"
     file.write_text("""
@@ -251,6 +253,7 @@ def test_request_is_blamed_only_after_a_second_unexplained_kill(tmp_path: Path) 
     )
 
 
+@pytest.mark.integration
 def test_stalled_log_reader_does_not_block_the_worker(tmp_path: Path) -> None:
     (file := tmp_path / "wild.py").write_text(CODE)
 
@@ -273,6 +276,7 @@ def test_stalled_log_reader_does_not_block_the_worker(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.integration
 def test_worker_exits_without_waiting_for_user_threads(tmp_path: Path) -> None:
     file = tmp_path / "busy.py"
     file.write_text(CODE + "import threading\nthreading.Thread(target=threading.Event().wait).start()\n")
@@ -281,6 +285,7 @@ def test_worker_exits_without_waiting_for_user_threads(tmp_path: Path) -> None:
     assert "spin" in parse_schema(output).transactions
 
 
+@pytest.mark.integration
 def test_slow_method_does_not_block_other_calls(tmp_path: Path) -> None:
     file = tmp_path / "wild.py"
     file.write_text(CODE)

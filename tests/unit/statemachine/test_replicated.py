@@ -60,6 +60,7 @@ async def wait_for_snapshot(node: quorate.AsyncReplicated[Any]) -> None:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_any_node_accepts_commands_and_queries(protocol: str) -> None:
     async def scenario() -> None:
@@ -91,7 +92,8 @@ def test_forming_and_stopping_a_cluster_does_not_warn_of_lost_links(caplog: pyte
     assert "lost the link" not in caplog.text
 
 
-@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol) as cluster:
@@ -108,7 +110,8 @@ def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_restarted_cluster_recovers_from_snapshot_and_log(protocol: str) -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol, snapshot_threshold_bytes=1 << 18) as cluster:
@@ -128,6 +131,7 @@ def test_restarted_cluster_recovers_from_snapshot_and_log(protocol: str) -> None
     run(scenario())
 
 
+@pytest.mark.integration
 def test_replica_changed_by_a_query_is_stopped_and_resynced() -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock) as cluster:
@@ -161,7 +165,8 @@ def test_state_is_unchanged_after_a_restart_from_a_snapshot() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_failing_command_stops_the_leader_and_is_applied_after_a_fix(
     tmp_path: Path, peers: Peers, protocol: str
 ) -> None:
@@ -332,6 +337,7 @@ def test_event_streams_report_state_and_leadership_changes() -> None:
     run(scenario())
 
 
+@pytest.mark.integration
 def test_requests_without_a_quorum_fail_instead_of_hanging(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.statemachine.replicated.LEADER_WAIT_TIMEOUT_S", 0.5)
 
@@ -351,6 +357,7 @@ def test_requests_without_a_quorum_fail_instead_of_hanging(monkeypatch: pytest.M
     run(scenario())
 
 
+@pytest.mark.integration
 def test_pending_requests_fail_when_the_node_is_stopped() -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, election_timeout_ms=2_000) as cluster:
@@ -427,6 +434,7 @@ def test_blocking_api_works_without_an_event_loop(tmp_path: Path, peers: Peers) 
                 quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path).start()
 
 
+@pytest.mark.integration
 def test_blocked_threads_get_an_error_when_the_node_is_stopped(tmp_path: Path, peers: Peers) -> None:
     members = dict(enumerate(peers(1)))
     stock = quorate.Replicated(Stock, node=0, members=members, data_dir=tmp_path)
@@ -468,6 +476,7 @@ def test_read_that_completes_while_the_node_stops_succeeds() -> None:
     run(scenario())
 
 
+@pytest.mark.integration
 def test_tls_and_shared_secret_work_and_are_validated(tmp_path: Path, peers: Peers) -> None:
     authority = CertificateAuthority.create(tmp_path, "Stock", 1)
     (tmp_path / "secret").write_text("s" * 32)

@@ -11,10 +11,11 @@ import pytest
 import quorate
 from quorate.lab.checking.history import Operation
 from quorate.lab.simulation.user import ClientWorld, CommandClient, Simulate
-from tests.support.marks import integration
 from tests.support.sample_state_machine import SoldOut, Stock
 from tests.support.simulation.user_code import Failed
 from tests.support.simulation.user_code import simulate as simulate_to_fail
+
+pytestmark = pytest.mark.integration
 
 
 async def add_and_take(world: ClientWorld) -> None:
@@ -56,7 +57,7 @@ def check_conservation(operations: Sequence[Operation]) -> Iterator[str]:
         yield f"counted {counted} apples, expected {minimum} to {maximum}"
 
 
-@pytest.mark.parametrize("protocol", ["paxos", *integration("raft", "zab")])
+@pytest.mark.parametrize("protocol", ["paxos", "raft", "zab"])
 def test_correct_class_passes_under_all_faults(simulate: Simulate, protocol: str) -> None:
     coverage = simulate(
         client=add_and_take,

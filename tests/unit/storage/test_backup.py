@@ -293,6 +293,7 @@ def test_unpack_on_full_disk_leaves_no_files(tmp_path: Path) -> None:
     assert list_files(disk) == []
 
 
+@pytest.mark.integration
 def test_unpack_can_be_retried_after_crash_at_any_operation(tmp_path: Path) -> None:
     path = write_backup(tmp_path, encode_backup(SMALL))
     disk = CrashPointDisk()

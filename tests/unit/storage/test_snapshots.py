@@ -106,6 +106,7 @@ def test_aborted_snapshot_leaves_no_files() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.integration
 def test_every_bit_flip_is_detected() -> None:
     disk = SimulatedDisk()
     snapshots = SnapshotStore(disk)
@@ -133,6 +134,7 @@ def test_swapped_chunks_are_detected() -> None:
     assert caught.value.offset == start
 
 
+@pytest.mark.integration
 def test_truncation_and_trailing_data_are_detected() -> None:
     disk = SimulatedDisk()
     snapshots = SnapshotStore(disk)

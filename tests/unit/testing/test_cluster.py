@@ -29,6 +29,7 @@ def value_at(address: str, key: str) -> bytes | None:
         return None if entry is None else entry.value
 
 
+@pytest.mark.integration
 def test_killed_leader_is_replaced_and_catches_up_after_restart(quorate_cluster: Cluster) -> None:
     with quorate.Client(quorate_cluster.address) as client:
         client.put("a", "1")

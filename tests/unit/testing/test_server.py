@@ -121,6 +121,7 @@ def test_restart_keeps_data_and_addresses() -> None:
             assert client_of_another.get("a") is None
 
 
+@pytest.mark.integration
 def test_data_directory_persists_across_servers(tmp_path: Path) -> None:
     for count in range(3):
         with quorate.Server(tmp_path / "data") as server, quorate.Client(server.address) as client:
@@ -181,6 +182,7 @@ def test_stop_raises_error_that_crashed_server(monkeypatch: pytest.MonkeyPatch) 
         server.expire_sessions()
 
 
+@pytest.mark.integration
 def test_server_leaves_process_state_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def state() -> object:
         handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}

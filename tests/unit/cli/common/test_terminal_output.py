@@ -140,6 +140,7 @@ def test_ctrl_c_in_a_real_terminal_erases_the_bar_and_leaves_the_cursor_visible(
     assert "Traceback" not in terminal.output
 
 
+@pytest.mark.integration
 def test_library_node_and_data_commands_do_not_import_rich() -> None:
     modules = ["quorate.cli.run.node", "quorate.node.main", *(f"quorate.cli.kv.{n}" for n in SECTIONS["Use a cluster"])]
     program = (

@@ -9,10 +9,12 @@ import pytest
 from quorate import Server
 from tests.support.cli.runner import run_cli, spawn_cli
 
+pytestmark = pytest.mark.integration
+
+
 LEADER_SCRIPT = 'echo "leads in term $QUORATE_FENCING_TOKEN"; while :; do :; done'
 
 
-@pytest.mark.integration
 def test_standby_becomes_leader_after_leader_exits(url: str) -> None:
     first = spawn_cli(url, "elect", "/next", "--", "sh", "-c", LEADER_SCRIPT)
     second = spawn_cli(url, "elect", "/next", "--", "sh", "-c", 'echo "$QUORATE_ELECTION $QUORATE_FENCING_TOKEN"')
@@ -29,7 +31,6 @@ def test_standby_becomes_leader_after_leader_exits(url: str) -> None:
             assert int(token) > term
 
 
-@pytest.mark.integration
 def test_repeat_campaigns_again_until_terminated(server: Server) -> None:
     with spawn_cli(server.address, "elect", "again", "--repeat", "--", "echo", "term") as process:
         assert process.stdout is not None

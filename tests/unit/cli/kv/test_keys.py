@@ -82,6 +82,7 @@ def test_prefix_can_be_listed_and_deleted(url: str) -> None:
     assert invoke_cli(url, "delete", "--prefix", "/many", "--yes").exit_code == 1
 
 
+@pytest.mark.integration
 def test_watch_prints_changes_until_interrupted(url: str) -> None:
     with spawn_cli(url, "watch", "/watched") as watch:
         assert watch.stdout is not None
@@ -116,6 +117,7 @@ def test_oversized_value_is_reported_as_rejected(server: Server) -> None:
     assert "the cluster rejected the request (KV/Put: etcdserver: request is too large)" in result.stderr
 
 
+@pytest.mark.integration
 def test_get_and_watch_read_past_revisions(server: Server) -> None:
     with Client(server.address) as client:
         first = client.put("history", "old")
@@ -127,6 +129,7 @@ def test_get_and_watch_read_past_revisions(server: Server) -> None:
     assert [(change["type"], change["value"]) for change in changes] == [("put", "old"), ("put", "new")]
 
 
+@pytest.mark.integration
 def test_watch_resumes_after_server_restart() -> None:
     with Server() as server, spawn_cli(server.address, "watch", "--revision", "1") as watch:
         assert watch.stdout is not None
@@ -138,6 +141,7 @@ def test_watch_resumes_after_server_restart() -> None:
         assert watch.stdout.readline() == b"put after 2\n"
 
 
+@pytest.mark.integration
 def test_watch_reports_compacted_revision(server: Server) -> None:
     async def compact() -> None:
         async with EtcdClient([server.address], Random()) as client:
@@ -150,6 +154,7 @@ def test_watch_reports_compacted_revision(server: Server) -> None:
     assert (result.returncode, b"have been compacted" in result.stderr) == (1, True), result.stderr
 
 
+@pytest.mark.integration
 def test_watch_exits_when_output_pipe_closes(server: Server) -> None:
     with Client(server.address) as client:
         revision = client.put("read-once", "1")
@@ -166,6 +171,7 @@ def test_watch_exits_when_output_pipe_closes(server: Server) -> None:
     watch.wait()
 
 
+@pytest.mark.integration
 def test_long_listing_exits_quietly_when_output_pipe_closes(server: Server) -> None:
     with Client(server.address) as client, client.transaction() as transaction:
         for number in range(100):
@@ -180,6 +186,7 @@ def test_long_listing_exits_quietly_when_output_pipe_closes(server: Server) -> N
     assert (listing.stdout, listing.stderr) == (b"long/" + b"0" * 1000 + b"\n", b"")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scheme", ["", "zookeeper://"])
 def test_unreachable_cluster_exits_with_69(scheme: str) -> None:
     reservation = PortReservation()
@@ -190,6 +197,7 @@ def test_unreachable_cluster_exits_with_69(scheme: str) -> None:
     assert f"cannot connect to a cluster at {scheme}127.0.0.1:{port}" in result.stderr
 
 
+@pytest.mark.integration
 def test_permanent_rejection_does_not_exit_with_69(server: Server) -> None:
     result = run_cli(f"zookeeper://{server.zookeeper}", "watch", "/a", "--revision", "1")
     assert result.returncode == 1
@@ -201,6 +209,7 @@ def test_invalid_url_is_usage_error() -> None:
     assert (result.exit_code, b"--url" in result.stderr_bytes) == (2, True)
 
 
+@pytest.mark.integration
 def test_terminal_gets_revision_newline_and_confirmation_prompt(server: Server) -> None:
     put = spawn_in_terminal(server.address, "put", "typed", "hello")
     assert (put.wait(), put.output.startswith("revision ")) == (0, True)

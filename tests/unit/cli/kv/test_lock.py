@@ -16,6 +16,8 @@ from tests.support.cli.runner import Process, invoke_cli, run_cli, spawn_cli, sp
 from tests.support.e2e.cluster import eventually
 from tests.support.process_state import process_state
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def dedicated_server() -> Iterator[Server]:
@@ -33,7 +35,6 @@ def test_command_receives_increasing_fencing_token(url: str) -> None:
     assert 0 < int(lines[0][1]) < int(lines[1][1])
 
 
-@pytest.mark.integration
 def test_commands_run_one_at_a_time(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
     script = f'echo "$QUORATE_FENCING_TOKEN" >> {log}; kill -0 $$; kill -0 $$; echo "$QUORATE_FENCING_TOKEN" >> {log}'
@@ -47,7 +48,6 @@ def test_commands_run_one_at_a_time(url: str, tmp_path: Path) -> None:
     assert [len([*group]) for _, group in itertools.groupby(tokens)] == [2, 2, 2, 2]
 
 
-@pytest.mark.integration
 def test_exit_code_identifies_each_failure(server: Server) -> None:
     assert run_cli(server.address, "lock", "codes", "--", "no-such-command").returncode == 127
     assert (
@@ -133,7 +133,6 @@ def test_command_is_terminated_when_session_expires(dedicated_server: Server, ho
     assert holder.returncode == 125
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_commands_never_overlap_when_holder_is_killed_or_suspended(
     dedicated_server: Server, holder: Process, tmp_path: Path, signal_number: signal.Signals

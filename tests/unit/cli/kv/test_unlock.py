@@ -26,6 +26,7 @@ def test_the_holder_is_notified_and_keeps_its_other_locks(server: Server) -> Non
         assert repeated.exit_code == 1 and "is not held" in repeated.output
 
 
+@pytest.mark.integration
 def test_lock_reacquired_during_confirmation_is_not_released(server: Server) -> None:
     with Client(server.address, name="ann") as client:
         with client.lock("moving"):

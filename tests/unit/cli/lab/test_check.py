@@ -153,6 +153,7 @@ def test_example_history_in_help_is_valid() -> None:
     assert check("-", "--model", "kv", stdin=events).output.startswith("valid: 2 operations of a kv")
 
 
+@pytest.mark.integration
 def test_progress_is_shown_on_terminal_and_ctrl_c_exits_with_130() -> None:
     """Ctrl-C must not look like an invalid history, which exits with 1."""
     master_fd, slave_fd = pty.openpty()

@@ -136,6 +136,7 @@ def _tables(results: ComparisonResults) -> list[str]:
     return [section.render() for section in build_sections(OPTIONS, results, REAL_RESULTS)]
 
 
+@pytest.mark.integration
 def test_partition_table_shows_flexible_quorum_tradeoff(results: ComparisonResults) -> None:
     """With three nodes, flexible quorums let an isolated leader write alone, so the majority side must not write."""
     table = next(table for table in _tables(results) if table.startswith("Partitions"))
@@ -176,6 +177,7 @@ def test_results_serialize_to_json(results: ComparisonResults) -> None:
     assert document["real"] == []
 
 
+@pytest.mark.integration
 def test_unwritable_output_directory_fails_before_measuring(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     (tmp_path / "file").write_text("")
@@ -193,6 +195,7 @@ def test_missing_matplotlib_prints_install_hint(tmp_path: Path, monkeypatch: pyt
     assert result.output == "Error: plots need matplotlib, which is not installed: pip install matplotlib\n"
 
 
+@pytest.mark.integration
 def test_ctrl_c_leaves_no_process() -> None:
     command = [sys.executable, "-u", "-c", INTERRUPT_SCRIPT]
     with subprocess.Popen(

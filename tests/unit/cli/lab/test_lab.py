@@ -97,5 +97,6 @@ def test_other_origins_are_refused(port: int) -> None:
             socket.create_connection(("127.0.0.2", port))
 
 
+@pytest.mark.integration
 def test_port_in_use_gets_advice(port: int) -> None:
     assert "it is in use. Choose another with --port" in invoke_cli("", "lab", "--port", str(port)).output

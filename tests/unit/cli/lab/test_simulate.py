@@ -25,7 +25,6 @@ from quorate.lab.simulation.runner.dask_pool import ClusterError
 from quorate.lab.simulation.runner.shrink import ShrinkProgress
 from quorate.lab.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
 from quorate.lab.simulation.tracing.trace import Trace
-from tests.support.marks import integration
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import (
     CULPRIT,
@@ -152,6 +151,7 @@ def test_invalid_options_print_one_error(simulate: SimulateCommand, arguments: s
 # --- passing runs --------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_run_prints_coverage(simulate: SimulateCommand) -> None:
     result = simulate("--faults", "none")
     assert result.exit_code == 0, result.output
@@ -166,6 +166,7 @@ def test_only_a_campaign_lists_zero_counters(simulate: SimulateCommand) -> None:
     assert json.loads(simulate("--faults", "none", "--json").stdout)["coverage"]["watches fired"] == 0
 
 
+@pytest.mark.integration
 def test_campaign_result_is_independent_of_job_count(simulate: SimulateCommand) -> None:
     def campaign(jobs: str) -> dict[str, object]:
         result = simulate("--seeds", "8", "--seed", "40", "--jobs", jobs, "--faults", "none", "--json")
@@ -182,6 +183,7 @@ def test_campaign_result_is_independent_of_job_count(simulate: SimulateCommand) 
     assert cast("dict[str, int]", single_job["coverage"])["operations"] == 800
 
 
+@pytest.mark.integration
 def test_passing_run_writes_trace_and_diagram(simulate: SimulateCommand) -> None:
     result = simulate("--trace", "run.jsonl", "--diagram", "run.html", "--faults", "crash")
     assert result.exit_code == 0, result.output
@@ -190,6 +192,7 @@ def test_passing_run_writes_trace_and_diagram(simulate: SimulateCommand) -> None
     assert "quorate simulate --seed 0 --faults crash" in Path("run.html").read_text(encoding="utf-8")
 
 
+@pytest.mark.integration
 def test_unwritable_output_file_is_an_error(simulate: SimulateCommand) -> None:
     Path("taken").mkdir()
     result = simulate("--trace", "taken", "--faults", "none")
@@ -204,6 +207,7 @@ def test_unwritable_output_file_is_an_error(simulate: SimulateCommand) -> None:
     assert Path("run.html").exists()
 
 
+@pytest.mark.integration
 def test_violation_exit_code_takes_precedence_over_write_error(simulate: SimulateCommand) -> None:
     Path("quorate-failure-5.plan.json").mkdir()
     result = simulate("--seed", "5", "--no-shrink", run=run_poisoned)
@@ -225,13 +229,15 @@ def test_campaign_with_all_faults_requires_full_coverage(simulate: SimulateComma
     assert "NOT EXERCISED in 20 runs: watches fired, snapshots sent\n" in result.output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "arguments",
     [
         "--seeds 19 --faults all",
-        *integration(
-            "--seeds 20 --faults crash", "--seeds 20 --nodes 2", "--seeds 20 --nodes 1", "--seeds 20 --duration 59"
-        ),
+        "--seeds 20 --faults crash",
+        "--seeds 20 --nodes 2",
+        "--seeds 20 --nodes 1",
+        "--seeds 20 --duration 59",
     ],
 )
 def test_small_campaigns_do_not_require_full_coverage(simulate: SimulateCommand, arguments: str) -> None:
@@ -251,6 +257,7 @@ def test_every_fault_must_be_injected_within_100_runs(simulate: SimulateCommand)
 # --- violations ----------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_violation_is_reported_shrunk_recorded_and_reproducible(simulate: SimulateCommand) -> None:
     failed = simulate("--seeds", "100", "--jobs", "2", run=run_poisoned)
     assert failed.exit_code == 1
@@ -280,6 +287,7 @@ def test_violation_is_reported_shrunk_recorded_and_reproducible(simulate: Simula
     assert read_plan(Path("quorate-failure-5.plan.json")) == plan
 
 
+@pytest.mark.integration
 def test_without_shrinking_the_whole_plan_is_written(simulate: SimulateCommand, tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     result = simulate("--seed", "5", "--no-shrink", "--output", "out", run=run_poisoned)
@@ -323,6 +331,7 @@ def test_failure_is_reported_as_json(simulate: SimulateCommand) -> None:
     assert all(Path(failure[name]).exists() for name in ("plan", "trace", "diagram"))
 
 
+@pytest.mark.integration
 def test_nondeterministic_run_is_a_violation(simulate: SimulateCommand) -> None:
     result = simulate(
         "--seeds", "6", "--faults", "none", "--jobs", "2", "--check-determinism", run=run_nondeterministic
@@ -333,12 +342,14 @@ def test_nondeterministic_run_is_a_violation(simulate: SimulateCommand) -> None:
     assert not list(Path().glob("quorate-failure*"))
 
 
+@pytest.mark.integration
 def test_recorded_run_that_differs_prints_warning(simulate: SimulateCommand) -> None:
     """The failing run is recorded by running it again in a different process."""
     result = simulate("--seed", "3", "--faults", "none", "--no-shrink", run=run_failing_nondeterministic)
     assert "WARNING: the recorded run differs from the original" in result.output
 
 
+@pytest.mark.integration
 def test_exception_in_simulator_is_reported_as_violation(simulate: SimulateCommand) -> None:
     result = simulate("--seed", "2", "--faults", "none", "--no-shrink", run=run_raising)
     assert result.exit_code == 1
@@ -349,6 +360,7 @@ def test_exception_in_simulator_is_reported_as_violation(simulate: SimulateComma
 # --- progress and Ctrl-C -------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 def test_ctrl_c_while_shrinking_leaves_the_smallest_plan_so_far(
     simulate: SimulateCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -381,6 +393,7 @@ def test_violation_found_before_ctrl_c_is_reported(simulate: SimulateCommand, mo
     assert [failure["seed"] for failure in json.loads(simulate("--seeds", "20", "--json").stdout)["failures"]] == [13]
 
 
+@pytest.mark.integration
 def test_campaign_that_lost_its_cluster_says_that_it_is_incomplete(
     simulate: SimulateCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -403,6 +416,7 @@ main.main(["simulate", "--seeds", "3", "--jobs", "2", "--faults", "none"], prog_
 """
 
 
+@pytest.mark.integration
 def test_ctrl_c_prints_partial_results_and_stops_workers(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", INTERRUPT_SCRIPT],
@@ -420,6 +434,7 @@ def test_ctrl_c_prints_partial_results_and_stops_workers(tmp_path: Path) -> None
     assert "Traceback" not in errors
 
 
+@pytest.mark.integration
 def test_resumed_campaign_has_the_same_results_and_repeats_no_seed(simulate: SimulateCommand, tmp_path: Path) -> None:
     journal = tmp_path / "journal"
     arguments = ("--seeds", "5", "--jobs", "1", "--json", "--resume", str(journal))
@@ -432,6 +447,7 @@ def test_resumed_campaign_has_the_same_results_and_repeats_no_seed(simulate: Sim
     assert (refused.exit_code, "nodes was 3 and is now 5" in refused.stderr) == (2, True)
 
 
+@pytest.mark.integration
 def test_resumed_campaign_still_stops_at_its_first_violation(simulate: SimulateCommand, tmp_path: Path) -> None:
     arguments = (
         "--seed",

@@ -59,6 +59,7 @@ def export(server: quorate.Server, *arguments: str) -> Result:
     return CliRunner().invoke(main, ["export", "--url", server.objects, *arguments], catch_exceptions=False)
 
 
+@pytest.mark.integration
 def test_all_pages_of_all_classes_are_exported(server: quorate.Server, tmp_path: Path) -> None:
     file = tmp_path / "all.jsonl"
     assert "exported 1,101 objects" in export(server, "-o", str(file)).stderr

@@ -66,6 +66,7 @@ def test_changes_are_followed_until_they_finish(cluster: Cluster, shard: Shard) 
     assert not cluster.frontend(3).shards
 
 
+@pytest.mark.integration
 def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -> None:
     rejected = shard("move", "7", "--from", "0", "--to", "1")
     assert rejected.exit_code == 1 and "shard 7" in rejected.stderr and "Nothing was changed" in rejected.stderr
@@ -75,6 +76,7 @@ def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -
     assert "node 3 does not respond" in shard("list").stdout
 
 
+@pytest.mark.integration
 def test_commands_do_not_wait_for_a_full_node(cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster.nodes.nodes[3]._snapshots, "groups_without_space", lambda: {1})
     cluster.sleep(2)
@@ -83,6 +85,7 @@ def test_commands_do_not_wait_for_a_full_node(cluster: Cluster, shard: Shard, mo
     assert "will reach 4 replicas once enough nodes can take one\nnode 3 is full" in result.stdout
 
 
+@pytest.mark.integration
 def test_reshard_follows_the_same_one_that_started_after_its_listing(
     cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
 ) -> None:

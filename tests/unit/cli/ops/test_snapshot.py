@@ -165,6 +165,7 @@ def test_save_to_missing_directory_fails(tmp_path: Path, content: bytes) -> None
     assert "Error: cannot write " in result.output
 
 
+@pytest.mark.integration
 def test_ctrl_c_during_save_leaves_no_partial_file(tmp_path: Path, content: bytes) -> None:
     """The node stalls after sending half of the backup, and the user presses Ctrl-C."""
 

@@ -352,6 +352,7 @@ def test_rollout_asks_to_restart_the_nodes_with_the_older_code() -> None:
     ]
 
 
+@pytest.mark.integration
 def test_default_endpoints_come_from_local_cluster_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     ports = BasePorts({"etcd": 12379}, 13181, 14181)

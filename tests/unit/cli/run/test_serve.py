@@ -23,6 +23,7 @@ def serve(*arguments: object) -> Result:
     return CliRunner().invoke(main, ["serve", *map(str, arguments)])
 
 
+@pytest.mark.integration
 def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         port = server.getsockname()[1]
@@ -30,6 +31,7 @@ def test_port_in_use_is_reported_with_its_option(file: Path) -> None:
     assert f"port {port} (--port, node 0) is in use by another program" in result.output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [(), ("--nodes", "4"), ("--fresh",)])
 def test_more_replicas_than_nodes_are_rejected(file: Path, options: tuple[str, ...]) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:  # keeps the nodes from starting in any case

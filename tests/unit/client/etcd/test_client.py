@@ -182,6 +182,7 @@ def test_only_definite_failures_map_to_not_executed(error: GrpcError, is_not_exe
     assert isinstance(error_for(error, "put"), NotExecuted) is is_not_executed
 
 
+@pytest.mark.integration
 def test_permission_denied_with_unknown_message_is_not_transient() -> None:
     error = error_for(GrpcError(Code.PERMISSION_DENIED, "denied by the proxy"), "range")
     assert isinstance(error, NotExecuted) and not error.is_transient

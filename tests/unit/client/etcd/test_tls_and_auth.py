@@ -145,6 +145,7 @@ def auth_server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Auth
         yield AuthServer(etcd, str(Path(server).with_name("etcdctl")) if "/" in server else "etcdctl")
 
 
+@pytest.mark.integration
 def test_client_reauthenticates_after_auth_changes(auth_server: AuthServer) -> None:
     async def main() -> None:
         async with EtcdClient(auth_server.endpoints, Random(1), user="root", password="secret") as client:
@@ -167,6 +168,7 @@ def test_client_reauthenticates_after_auth_changes(auth_server: AuthServer) -> N
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
+@pytest.mark.integration
 def test_invalid_token_is_renewed_for_calls_and_watches(auth_server: AuthServer) -> None:
     async def main() -> None:
         await auth_server.enable_auth()
@@ -183,6 +185,7 @@ def test_invalid_token_is_renewed_for_calls_and_watches(auth_server: AuthServer)
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
+@pytest.mark.integration
 def test_client_reads_credentials_from_url(auth_server: AuthServer) -> None:
     asyncio.run(auth_server.enable_auth())
     (endpoint,) = auth_server.endpoints

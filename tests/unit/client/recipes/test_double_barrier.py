@@ -63,6 +63,7 @@ def test_enter_times_out_with_too_few_participants(client: quorate.Client) -> No
         client.double_barrier("few", count=0)
 
 
+@pytest.mark.integration
 def test_leave_does_not_wait_for_crashed_participant(client: quorate.Client, address: str) -> None:
     barriers = [client.double_barrier("deadly", count=3, ttl=10) for _ in range(2)]
     command = [sys.executable, "-c", PARTICIPANT_SCRIPT, address]

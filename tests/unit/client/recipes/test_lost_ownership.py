@@ -156,9 +156,8 @@ class RevisionBumpingServer(RestorableServer):
         subprocess.run(cli_argv("recover", "--data", str(self._data), "--yes"), check=True)
 
 
-@pytest.mark.parametrize(
-    "server_class", [RestorableServer, pytest.param(RevisionBumpingServer, marks=pytest.mark.integration)]
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("server_class", [RestorableServer, RevisionBumpingServer])
 def test_clients_resynchronize_after_a_restore(tmp_path: Path, server_class: type[RestorableServer]) -> None:
     cluster = server_class(tmp_path)
 
@@ -196,6 +195,7 @@ def test_clients_resynchronize_after_a_restore(tmp_path: Path, server_class: typ
         asyncio.run(main())
 
 
+@pytest.mark.integration
 def test_config_notices_a_restore_whose_revision_has_caught_up(tmp_path: Path) -> None:
     """etcd keeps its cluster ID in a restore, so neither the ID nor the revision reveals this restore."""
     cluster = RestorableServer(tmp_path)

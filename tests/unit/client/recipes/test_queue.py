@@ -14,7 +14,6 @@ from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
-from tests.support.marks import integration
 
 
 @pytest.fixture
@@ -190,7 +189,7 @@ def test_delays_use_wall_clock(address: str) -> None:
             assert job.value == "in an hour"
 
 
-@pytest.mark.parametrize("address", ["quorate", *integration("etcd-3.5", "etcd-3.4")], indirect=True)
+@pytest.mark.integration
 def test_job_of_lost_worker_is_redelivered(client: quorate.Client, address: str) -> None:
     jobs = client.queue("lost", attempts=2)
     jobs.put("fragile")
@@ -261,7 +260,7 @@ async def work_under_contention(address: str) -> None:
         assert sorted(done) == sorted([*range(100)] * 2) and all(lost)
 
 
-@pytest.mark.parametrize("address", ["quorate", *integration("etcd-3.5", "etcd-3.4")], indirect=True)
+@pytest.mark.integration
 def test_each_job_runs_once_despite_lost_responses(address: str) -> None:
     asyncio.run(work_under_contention(address))
 
@@ -303,6 +302,7 @@ async def take_large_jobs(address: str) -> None:
             await job.done()
 
 
+@pytest.mark.integration
 def test_large_jobs_are_taken_in_several_batches(address: str) -> None:
     asyncio.run(take_large_jobs(address))
 

@@ -19,6 +19,9 @@ from quorate.services.objects.http.common import CallOptions
 from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cell, Cluster, sharded_cluster
 
+pytestmark = pytest.mark.integration
+
+
 KEYS = [f"{number:02}" for number in range(8)]
 CLIENT_NODE = 0
 """The machine on which the client runs."""

@@ -49,6 +49,7 @@ assert "rpc.client.call.duration" in points
 """
 
 
+@pytest.mark.integration
 def test_calls_and_waiting_are_traced_and_measured() -> None:
     pytest.importorskip("opentelemetry.sdk", reason="NOT TESTED WITH OPENTELEMETRY: opentelemetry-sdk is not installed")
     with quorate.Server() as server:

@@ -50,6 +50,7 @@ def test_value_of_the_declared_type_round_trips(case: Case, data: st.DataObject)
     assert is_same_value(arguments_codec.decode(arguments_codec.encode([value])), [value])
 
 
+@pytest.mark.integration
 @given(annotation_cases, annotation_cases, st.data())
 def test_value_of_another_type_round_trips_or_is_rejected(case: Case, other: Case, data: st.DataObject) -> None:
     value = data.draw(other[1])
@@ -60,6 +61,7 @@ def test_value_of_another_type_round_trips_or_is_rejected(case: Case, other: Cas
     assert is_same_value(decoded, value)
 
 
+@pytest.mark.integration
 @given(annotation_cases, st.data())
 def test_encoded_state_is_verified_incrementally(case: Case, data: st.DataObject) -> None:
     annotation, values = case

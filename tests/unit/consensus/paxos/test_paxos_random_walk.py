@@ -11,6 +11,8 @@ from tests.support.consensus.paxos_walk import run_walk
 from tests.support.consensus.random_walk import FAULT_PROFILES, walk_until_covered
 from tests.support.marks import soak
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *soak((3, 3), (5, 3))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))

@@ -191,6 +191,7 @@ def test_value_known_to_be_chosen_takes_precedence_over_any_ballot() -> None:
     assert SaveEntry(chosen) in effects.records
 
 
+@pytest.mark.integration
 def test_restart_recovers_the_chosen_index_from_the_last_checkpoint() -> None:
     cluster = make_cluster(PROTOCOL, 3)
     elect(cluster, 1)

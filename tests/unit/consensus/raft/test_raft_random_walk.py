@@ -36,6 +36,7 @@ def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
     return WalkResult(walk, checker.raft.counts["leadership transfers"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *soak((3, 2), (5, 2))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
 def test_invariants_hold_on_random_walks(nodes: int, min_walks: int, profile: int) -> None:

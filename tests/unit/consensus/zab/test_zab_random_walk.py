@@ -9,6 +9,7 @@ from tests.support.consensus.zab_walk import run_walk
 from tests.support.marks import soak
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("nodes", "seeds", "steps"), [(3, 1, 2500), *soak((3, 3, 2500), (5, 2, 3500))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
 def test_invariants_hold_on_random_walks(nodes: int, seeds: int, steps: int, profile: int) -> None:
@@ -20,6 +21,7 @@ def test_invariants_hold_on_random_walks(nodes: int, seeds: int, steps: int, pro
     walk_until_covered(walks, required, at_least=seeds)
 
 
+@pytest.mark.integration
 def test_walks_cover_all_leader_actions() -> None:
     required = {"TRUNC": 4, "snapshots installed": 4, "histories accepted": 40, "leadership transfers": 4, "reads": 40}
     walk_until_covered((run_walk(3, seed, steps=2500).coverage for seed in range(1, 100)), required, at_least=4)

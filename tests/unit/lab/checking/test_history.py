@@ -195,6 +195,7 @@ EVENTS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.integration
 @settings(deadline=None)  # a slow machine must not fail the test
 @given(st.lists(EVENTS, max_size=8), st.sampled_from(sorted(MODELS)))
 def test_arbitrary_events_are_checked_or_rejected(events: list[dict[str, object]], model: str) -> None:

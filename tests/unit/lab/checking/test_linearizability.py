@@ -181,6 +181,7 @@ def test_verdict_of_handwritten_history(model: Model, operations: list[Operation
     assert backwards.verdict is result.verdict
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize(
     ("size", "histories"), [(5, RANDOM_HISTORIES // 5), (7, RANDOM_HISTORIES // 5), *soak((5, RANDOM_HISTORIES))]
@@ -275,6 +276,7 @@ def expensive_history(letters: int = 7) -> list[Operation]:
     return with_key([op(0, "put", "", None, 0, 10), *appends, op(0, "get", None, "z", 20, 30)])
 
 
+@pytest.mark.integration
 def test_running_out_of_steps_is_undecided() -> None:
     limited: CheckResult = check(expensive_history(), KV, max_steps=1_000)
     assert (limited.verdict, limited.key, limited.counterexample) == (Verdict.UNDECIDED, "x", ())
@@ -288,6 +290,7 @@ def test_an_undecided_key_does_not_hide_an_invalid_one() -> None:
     assert (result.verdict, result.key) == (Verdict.INVALID, "y")
 
 
+@pytest.mark.integration
 def test_many_unknown_outcomes_stay_within_step_budget() -> None:
     unknown_writes = [op(100 + number, "write", number % 5, None, number, None) for number in range(200)]
     history = [*write_read_pairs(50), *unknown_writes]
@@ -315,6 +318,7 @@ def test_concurrent_enqueues_stay_within_step_budget() -> None:
     assert check(invalid_history, QUEUE, max_steps=20_000).verdict is Verdict.INVALID
 
 
+@pytest.mark.integration
 def test_step_count_is_deterministic() -> None:
     assert check(expensive_history(), KV).steps == check(expensive_history(), KV).steps
 

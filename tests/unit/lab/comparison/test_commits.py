@@ -16,7 +16,6 @@ from quorate.lab.comparison.commits import (
 from quorate.lab.comparison.profiles import CONTINENTS, PROFILES, SLOW_NODE, STEPS, VARIANTS, NetworkProfile
 from quorate.lab.comparison.testbed import BenchmarkConfig, NoLeaderError
 from quorate.net.grpc.status import Code, GrpcError
-from tests.support.marks import integration
 
 SMALL_WORKLOAD = CommitWorkload(requests=6, loaded_writes=80)
 MAX_CPU_TIME_MS = 1.0
@@ -29,7 +28,8 @@ def run_commit_benchmark(
     return measure_commits(BenchmarkConfig(VARIANTS[variant], nodes, profile, seed), SMALL_WORKLOAD)
 
 
-@pytest.mark.parametrize("variant", ["flexible", *integration(*(name for name in VARIANTS if name != "flexible"))])
+@pytest.mark.integration
+@pytest.mark.parametrize("variant", VARIANTS)
 def test_each_request_type_takes_the_expected_number_of_round_trips(variant: str) -> None:
     """A round trip takes 100 ms.
 
@@ -47,13 +47,15 @@ def test_each_request_type_takes_the_expected_number_of_round_trips(variant: str
         assert 0 <= latencies.p50_ms - 100 * round_trips < MAX_CPU_TIME_MS
 
 
+@pytest.mark.integration
 def test_leader_that_is_a_quorum_alone_does_not_wait_for_followers() -> None:
     result = run_commit_benchmark("flexible", nodes=3)
     assert result.quorum_round_trip_ms == 0
     assert result.write_at_leader.p50_ms < MAX_CPU_TIME_MS
 
 
-@pytest.mark.parametrize("variant", ["raft", *integration("paxos", "zab")])
+@pytest.mark.integration
+@pytest.mark.parametrize("variant", ["raft", "paxos", "zab"])
 def test_single_write_takes_three_messages_per_follower(variant: str) -> None:
     """The messages are the entry, the acknowledgement and the commit.
 
@@ -67,6 +69,7 @@ def test_single_write_takes_three_messages_per_follower(variant: str) -> None:
     assert result.loaded_messages < result.messages / 2  # Many writes share one entry.
 
 
+@pytest.mark.integration
 def test_leader_and_followers_sync_in_parallel() -> None:
     """A write takes one round trip and one sync, although both the leader and the followers sync."""
     result = run_commit_benchmark("raft", profile=replace(STEPS, sync_s=(0.02, 0.02)))
@@ -113,7 +116,8 @@ def test_flexible_quorums_always_intersect(nodes: int) -> None:
     VARIANTS["flexible"].build(nodes)
 
 
-@pytest.mark.parametrize("failure_mode", [*integration("with an error"), "unnoticed"])
+@pytest.mark.integration
+@pytest.mark.parametrize("failure_mode", ["with an error", "unnoticed"])
 def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
     failure_mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +139,7 @@ def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
     assert seeds == ["0", "0/1"]
 
 
+@pytest.mark.integration
 def test_benchmark_fails_if_the_leader_changes_in_every_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     def always_fail(trial: _CommitBenchmark) -> CommitBenchmarkResult:
         raise GrpcError(Code.UNAVAILABLE, "etcdserver: leader changed")

@@ -8,6 +8,9 @@ from quorate.lab.comparison.objects import OBJECT_PARTITIONS, ObjectsResult, mea
 from quorate.lab.comparison.profiles import PROFILES, STEPS, VARIANTS
 from quorate.lab.comparison.testbed import BenchmarkConfig
 
+pytestmark = pytest.mark.integration
+
+
 WRITES = 4
 LEADER_CUT_OFF, MINORITY_CUT_OFF = OBJECT_PARTITIONS
 
@@ -27,7 +30,6 @@ def test_minority_accepts_only_level_one_and_replicas_converge() -> None:
     assert result.eventual_converged_s is not None and 0 < result.eventual_converged_s < 10
 
 
-@pytest.mark.integration
 def test_level_one_takes_no_round_trip() -> None:
     result = measure_objects(BenchmarkConfig(VARIANTS["raft"], 3, STEPS, "0"), None, WRITES)
     round_trips = [
@@ -38,7 +40,6 @@ def test_level_one_takes_no_round_trip() -> None:
     assert result.eventual_converged_s is None
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_isolated_leader_accepts_level_one_with_every_protocol_reproducibly(variant: str) -> None:
     config = BenchmarkConfig(VARIANTS[variant], 5, PROFILES["lossy"], "0")

@@ -14,6 +14,7 @@ from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.session import Session
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.server import Laboratory
+from tests.support.marks import soak
 
 RULES = [(name, rule) for name, protocol in PROTOCOLS.items() for rule in protocol.rules]
 
@@ -43,19 +44,22 @@ def link_of(session: Session) -> str:
     return str(Link(session.settings, tuple(session.actions), len(session.actions)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_no_violation_within_the_fault_model(protocol: str) -> None:
-    """The seven protocols together get more than a thousand sequences."""
+@pytest.mark.parametrize("seeds", [20, *soak(150)])
+def test_no_violation_within_the_fault_model(protocol: str, seeds: int) -> None:
+    """In `make soak`, the seven protocols together get more than a thousand sequences."""
     runs_with_commits = 0
-    for seed in range(150):
+    for seed in range(seeds):
         session = random_session(Settings(protocol, 3 + seed % 5, seed), PROTOCOLS[protocol].unsafe_actions)
         frame = session.runs[0].frame()
         assert frame.violation is None, f"quorate lab '{link_of(session)}'"
         assert frame.statistics is not None
         runs_with_commits += frame.statistics.commits > 0
-    assert runs_with_commits > 30
+    assert runs_with_commits > seeds // 5
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_link_reproduces_any_run_also_after_a_rewind(protocol: str) -> None:
     off = tuple(sorted(rule.name for rule in PROTOCOLS[protocol].rules))

@@ -26,6 +26,7 @@ def test_compared_runs_get_the_same_writes_and_restarts_if_one_is_congested() ->
     assert [(each.nodes[6].is_up, each.statistics and each.statistics.writes) for each in frames] == [(False, 1)] * 2
 
 
+@pytest.mark.integration
 def test_longest_link_can_be_rewound() -> None:
     laboratory = Laboratory()
     view = laboratory.view("actions=" + ",".join(["release-timers"] * 2_095))

@@ -290,6 +290,7 @@ def test_stopping_server_does_not_wait_for_streams(build: LoopFactory) -> None:
     run(build, work())
 
 
+@pytest.mark.integration
 @on_every_loop
 def test_large_messages_both_ways(build: LoopFactory) -> None:
     async def work() -> None:
@@ -502,6 +503,7 @@ def test_invalid_responses_raise_errors(steps: Callable[[Http2Connection, int], 
     asyncio.run(work())
 
 
+@pytest.mark.integration
 def test_queued_call_fails_as_not_sent_when_connection_is_lost() -> None:
     """The server stops reading in the middle of a large message, so the next call stays queued in the client."""
 

@@ -65,6 +65,7 @@ def test_oversized_message_is_rejected_by_its_length_prefix() -> None:
     assert raised.value.message == "grpc: received message larger than max (1001 vs. 1000)"
 
 
+@pytest.mark.integration
 def test_decompression_bomb_is_rejected() -> None:
     with pytest.raises(GrpcError) as raised:
         MessageDecoder(1 << 20, GZIP).feed(encode_gzipped(bytes(1 << 26)))

@@ -71,6 +71,7 @@ def test_incomplete_handshake_times_out() -> None:
     assert harness.server.counters.connections_dropped == 3
 
 
+@pytest.mark.integration
 def test_unreachable_client_is_disconnected() -> None:
     harness = SimulatedServer()
 
@@ -92,6 +93,7 @@ def test_unreachable_client_is_disconnected() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 def test_idle_client_that_acknowledges_pings_stays_connected() -> None:
     harness = SimulatedServer()
 
@@ -150,6 +152,7 @@ def test_unread_data_of_cancelled_calls_is_released() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 def test_backpressure_bounds_unsent_bytes_for_stalled_client() -> None:
     harness = SimulatedServer()
 
@@ -212,6 +215,7 @@ def test_client_not_reading_socket_uses_bounded_memory_and_is_dropped() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 def test_requests_are_deferred_until_client_reads_responses() -> None:
     options = ServerOptions()
     harness = SimulatedServer(options)
@@ -308,6 +312,7 @@ def test_pending_request_bytes_are_bounded_per_connection() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 def test_pending_request_bytes_are_bounded_across_connections() -> None:
     """The bound is the server-wide limit plus each connection's flow-control window."""
     harness = SimulatedServer()
@@ -339,6 +344,7 @@ def test_pending_request_bytes_are_bounded_across_connections() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("half_close", [True, False], ids=["unanswered", "never ended"])
 def test_full_request_budget_does_not_stall_another_client(half_close: bool) -> None:
     harness = SimulatedServer()
@@ -412,6 +418,7 @@ def test_decompressed_bytes_are_bounded_per_flush() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 def test_partial_message_bytes_are_bounded() -> None:
     harness = SimulatedServer()
 
@@ -435,6 +442,7 @@ def test_partial_message_bytes_are_bounded() -> None:
     harness.run_bad_client(work)
 
 
+@pytest.mark.integration
 def test_header_bytes_of_open_calls_are_bounded() -> None:
     harness = SimulatedServer()
 
@@ -573,6 +581,7 @@ FRAMES = st.one_of(
 )
 
 
+@pytest.mark.integration
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.lists(st.one_of(FRAMES, FRAMES, FRAMES, st.binary(max_size=20)), max_size=12), max_size=4))
 def test_random_frames_do_not_crash_server(batches: list[list[bytes]]) -> None:
@@ -599,6 +608,7 @@ def test_random_frames_do_not_crash_server(batches: list[list[bytes]]) -> None:
 # --- real sockets ----------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("on_uvloop", [False, True], ids=["asyncio", "uvloop"])
 def test_unread_real_socket_has_bounded_buffer_and_loses_no_data(on_uvloop: bool) -> None:
     peer = Http2Connection(Role.CLIENT, Http2Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30))

@@ -53,6 +53,7 @@ def failure_code(channel: Any) -> grpc.StatusCode:
     return code
 
 
+@pytest.mark.integration
 def test_calls_over_tls(server: ServerThread, certificates: Certificates) -> None:
     with certificates.channel(server) as client:
         message = bytes(1_000_000)

@@ -290,6 +290,7 @@ def test_oversized_frame_is_rejected_by_its_header() -> None:
     assert failed is not None and failed.code == ErrorCode.FRAME_SIZE_ERROR
 
 
+@pytest.mark.integration
 def test_normal_traffic_triggers_no_limit() -> None:
     """Make 10,000 calls with the default limits while the clock does not advance."""
     pair = Pair()

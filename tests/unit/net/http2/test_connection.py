@@ -452,6 +452,7 @@ def test_terminated_connection_sends_nothing() -> None:
     assert peer.take_frames() == []
 
 
+@pytest.mark.integration
 @hypothesis_settings(deadline=None)
 @given(
     st.lists(st.binary(max_size=40_000), min_size=1, max_size=8),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
@@ -128,6 +129,7 @@ def valid_traffic() -> bytes:
     return client.take_output() + b"".join(map(bytes, parts))
 
 
+@pytest.mark.integration
 @hypothesis_settings(deadline=None)
 @given(
     st.lists(st.tuples(st.integers(0, 10**6), st.integers(0, 255)), min_size=1, max_size=8),

@@ -26,6 +26,7 @@ names = st.from_regex(r"[a-z][a-z0-9\-]{0,20}", fullmatch=True)
 values = st.text(st.characters(min_codepoint=33, max_codepoint=255, exclude_characters="\x7f"), max_size=300)
 
 
+@pytest.mark.integration
 @hypothesis_settings(deadline=None)
 @given(st.lists(st.tuples(names, values), max_size=20))
 def test_encoded_blocks_round_trip_without_dynamic_table(pairs: list[tuple[str, str]]) -> None:

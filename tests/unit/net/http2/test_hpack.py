@@ -21,6 +21,9 @@ from quorate.net.http2.headers import HeaderBlockDecoder, Headers
 from quorate.net.http2.hpack_fast_path import Field, HpackDecoder
 from quorate.net.http2.limits import Http2Limits
 
+pytestmark = pytest.mark.integration
+
+
 LIMIT_BYTES = 1_500
 """Header list size limit, small enough that the tests sometimes exceed it."""
 

@@ -32,6 +32,8 @@ from quorate.services.objects.eventual.table import ObjectTable
 from quorate.storage.backup import open_local_records
 from tests.support.objects_cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 class Page(quorate.EventualObject):
     views: crdt.Counter
@@ -111,7 +113,6 @@ def test_removal_is_refused_until_the_writes_are_replicated() -> None:
     cluster.sleep(0.1)  # Start the tasks that the change has created, or Python warns about them later.
 
 
-@pytest.mark.integration
 def test_leaving_member_does_not_acknowledge_a_write_that_only_it_holds() -> None:
     cluster = PageCluster(4)
     operations = cluster.nodes.nodes[0].operations
@@ -129,7 +130,6 @@ def test_leaving_member_does_not_acknowledge_a_write_that_only_it_holds() -> Non
     assert all(result.problem is not None for result in results)
 
 
-@pytest.mark.integration
 def test_etcd_api_does_not_force_a_removal_that_loses_writes() -> None:
     cluster = PageCluster()
     cluster.muted = {2}
@@ -141,7 +141,6 @@ def test_etcd_api_does_not_force_a_removal_that_loses_writes() -> None:
     cluster.run(0, api.remove(2))
 
 
-@pytest.mark.integration
 def test_only_replica_is_not_replaced_and_is_removed_after_its_handoff() -> None:
     cluster = PageCluster(4)
     cluster.reshard(4, 1)
@@ -162,7 +161,6 @@ def test_only_replica_is_not_replaced_and_is_removed_after_its_handoff() -> None
     assert all(cluster.call(0, key, "") == {"views": 1} for key in keys)
 
 
-@pytest.mark.integration
 def test_backups_during_a_reshard_are_complete(tmp_path: Path) -> None:
     cluster, path = PageCluster(4), tmp_path / "backup"
     for number in range(50):
@@ -177,7 +175,6 @@ def test_backups_during_a_reshard_are_complete(tmp_path: Path) -> None:
         assert len(table.keys) == 50 and not table.replica_id
 
 
-@pytest.mark.integration
 def test_backup_fails_instead_of_omitting_objects(tmp_path: Path) -> None:
     cluster, path = PageCluster(), tmp_path / "backup"
     cluster.muted = {2}

@@ -6,11 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
+
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.config import make_config
 
 
+@pytest.mark.integration
 def test_deposed_leader_abandons_its_backup(tmp_path: Path) -> None:
     settings = {"cluster": "shop", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}}
     config = make_config(settings, {"backup.destination": str(tmp_path)})

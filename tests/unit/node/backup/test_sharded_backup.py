@@ -147,6 +147,7 @@ def is_consistent(counts: list[int]) -> bool:
     return counts[0] >= counts[1] >= counts[2] >= counts[0] - 1
 
 
+@pytest.mark.integration
 def test_cut_is_consistent_although_one_leader_pins_late(tmp_path: Path) -> None:
     cluster = ShardedCluster()
     cluster.start_client()
@@ -271,6 +272,7 @@ def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_tota
     cluster.wait_until(lambda: not any(shard.store.prepared for shard in cluster.frontend(0).shards.values()))
 
 
+@pytest.mark.integration
 def test_partial_backup_omits_the_shards_without_a_quorum_and_restores_them_empty(tmp_path: Path) -> None:
     cluster, path = ShardedCluster(), tmp_path / "backup"
     for count, cell in enumerate(cluster.cells, 1):
@@ -315,6 +317,7 @@ def test_restore_advances_past_the_revisions_of_an_omitted_shard_that_was_once_r
     assert revision_bumps(members, {1: ShardSummary(0, 0)}, 100) == {1: 5100}
 
 
+@pytest.mark.integration
 def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
     cluster = ShardedCluster()
     outsider = next(node for node in range(5) if node not in cluster.holders(1))
@@ -323,6 +326,7 @@ def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
         inspect_data_dir(cluster.nodes.disks[outsider])
 
 
+@pytest.mark.integration
 def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() -> None:
     cluster = ShardedCluster(3)
     for count, cell in enumerate(cluster.cells, 1):
@@ -346,6 +350,7 @@ def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() 
     assert cluster.start_alone() == [1, 2, 3]
 
 
+@pytest.mark.integration
 def test_plan_of_a_membership_change_reports_the_fault_tolerance_of_the_shards() -> None:
     cluster = ShardedCluster()
 

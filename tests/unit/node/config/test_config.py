@@ -306,11 +306,13 @@ def configs(draw: st.DrawFn) -> NodeConfig:
     )
 
 
+@pytest.mark.integration
 @given(configs())
 def test_rendered_config_round_trips(config: NodeConfig) -> None:
     assert make_config(tomllib.loads(render_config(config))) == config
 
 
+@pytest.mark.integration
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=3))
 def test_arbitrary_values_raise_only_config_errors(value: Any) -> None:
     for name in ("cluster", "node", "data", "protocol", "services", "members", "listen", "timing", "etcd", "tls"):

@@ -28,12 +28,14 @@ def releases_memory(setup: str, action: str) -> bool:
     return int(subprocess.check_output([sys.executable, "-c", PROGRAM.format(setup=setup, action=action)])) > 8 << 20
 
 
+@pytest.mark.integration
 def test_protobuf_trims_the_heap_unless_the_allocator_is_tuned() -> None:
     action = "for _ in range(20_000): PutRequest(key=b'k')"
     assert releases_memory("", action), "protobuf no longer trims the heap, so the workaround can be removed"
     assert not releases_memory("tune_allocator()", action)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("value_bytes", "is_trimmed"), [(400, True), (4_000, False)])
 def test_heap_is_trimmed_only_if_new_values_cannot_reuse_it(value_bytes: int, is_trimmed: bool) -> None:
     setup = f"trimmer = HeapTrimmer(); new = [b'x' * n for n in [{value_bytes}] * {(15 << 20) // value_bytes}]"

@@ -76,6 +76,7 @@ def test_old_cycles_are_freed_soon_and_frozen_cycles_eventually() -> None:
     simulation.run(simulation.boot("10.0.0.1"), scenario())
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("manual_gc")
 @needs_tested_interpreter
 def test_long_collection_waits_for_the_heap_to_grow(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,6 +105,7 @@ def test_long_collection_waits_for_the_heap_to_grow(monkeypatch: pytest.MonkeyPa
     simulation.run(simulation.boot("10.0.0.1"), scenario())
 
 
+@pytest.mark.integration
 def test_young_generations_stay_small_when_allocations_balance_frees() -> None:
     before = gc.get_threshold()
     alive: deque[list[int]] = deque(([] for _ in range(8 * GEN0_THRESHOLD)), maxlen=8 * GEN0_THRESHOLD)
@@ -118,6 +120,7 @@ def test_young_generations_stay_small_when_allocations_balance_frees() -> None:
         gc.set_threshold(*before)
 
 
+@pytest.mark.integration
 def test_counting_young_objects_does_not_break_a_thread_that_builds_tuples() -> None:
     def build_tuples() -> None:
         for _ in range(2_000):

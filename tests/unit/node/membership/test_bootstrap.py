@@ -50,6 +50,7 @@ def test_cluster_forms_only_after_all_founding_members_have_met() -> None:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_data_loss_during_bootstrap_does_not_create_a_second_cluster() -> None:
     cluster = ZooKeeperCluster(3)
     cluster.start(0)
@@ -103,6 +104,7 @@ def test_protocol_mismatch_blocks_bootstrap_and_is_reported() -> None:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_wal_without_an_identity_file_is_quarantined() -> None:
     cluster = ZooKeeperCluster(3)
     cluster.start_all()
@@ -118,6 +120,7 @@ def test_wal_without_an_identity_file_is_quarantined() -> None:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_snapshots_without_a_wal_and_an_identity_file_are_quarantined() -> None:
     cluster = Cluster()
     cluster.take_snapshots(0)
@@ -132,6 +135,7 @@ def test_snapshots_without_a_wal_and_an_identity_file_are_quarantined() -> None:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_wiped_sole_founder_rejoins_its_grown_cluster() -> None:
     cluster = ZooKeeperCluster(1, spares=2)
     cluster.start_all()

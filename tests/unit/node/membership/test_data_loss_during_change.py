@@ -9,11 +9,11 @@ import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.services.membership.commands import Add, Promote
-from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 
-@pytest.mark.parametrize("protocol", ["raft", *integration("zab", "paxos")])
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", ["raft", "zab", "paxos"])
 def test_acknowledged_write_survives_the_loss_of_one_data_dir(protocol: str) -> None:
     cluster = ZooKeeperCluster(3, seed=2, spares=2, protocol=protocol)
     leader = cluster.start_all()

@@ -14,6 +14,8 @@ from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.storage.wal.segments import segment_path
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
+pytestmark = pytest.mark.integration
+
 
 class ClusterUnderLoad(ZooKeeperCluster):
     """A cluster with one client that writes continuously and records the acknowledged writes."""
@@ -122,7 +124,6 @@ def test_node_removed_while_down_exits_after_restart() -> None:
     cluster.assert_no_writes_lost()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_cluster_survives_losing_each_data_dir_in_sequence(seed: int) -> None:
     cluster = ClusterUnderLoad(seed=seed)
@@ -136,7 +137,6 @@ def test_cluster_survives_losing_each_data_dir_in_sequence(seed: int) -> None:
     cluster.assert_no_writes_lost()
 
 
-@pytest.mark.integration
 def test_cluster_survives_losing_two_of_five_data_dirs_together() -> None:
     cluster = ClusterUnderLoad(5, 0)
     cluster.pass_time(1.0)
@@ -146,7 +146,6 @@ def test_cluster_survives_losing_two_of_five_data_dirs_together() -> None:
     cluster.assert_no_writes_lost()
 
 
-@pytest.mark.integration
 def test_node_recovers_from_repeated_data_loss_during_resync() -> None:
     cluster = ClusterUnderLoad()
     cluster.pass_time(1.0)
@@ -161,7 +160,6 @@ def test_node_recovers_from_repeated_data_loss_during_resync() -> None:
     cluster.assert_no_writes_lost()
 
 
-@pytest.mark.integration
 def test_stale_incarnation_does_not_replace_a_newer_one() -> None:
     """Regression test for a bug found by `quorate simulate --service etcd` (seed 163 at the time).
 

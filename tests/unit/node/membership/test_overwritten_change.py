@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorate.consensus.api.membership import Configuration, decode_configuration
 from quorate.consensus.api.replica import ChangeMembers
 from quorate.node.replication.snapshot_header import read_header
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
+@pytest.mark.integration
 def test_snapshot_records_the_committed_configuration() -> None:
     cluster = ZooKeeperCluster(3, seed=1, protocol="raft")
     old_leader = cluster.start_all()

@@ -86,6 +86,7 @@ def test_non_member_is_admitted_only_while_there_is_no_leader() -> None:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_writes_forwarded_by_a_non_member_are_ignored() -> None:
     cluster = ProbedCluster()
     leader = cluster.wait_for_leader()

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 
+import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +20,9 @@ from quorate.node.replication.admission import (
     Charge,
 )
 from quorate.services.api import Cost, Flows, RejectReason
+
+pytestmark = pytest.mark.integration
+
 
 COSTS = {100: Cost(3), 101: Cost(400), 102: Cost(250, 20_000), 40_001: Cost(5_000), 40_002: Cost(250, 200)}
 """The cost of a command, by its size."""

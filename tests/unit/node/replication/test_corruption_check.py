@@ -36,6 +36,7 @@ class CorruptibleCluster(ZooKeeperCluster):
         return list(self.nodes[node].status().groups[0].divergent_voters)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_node_that_differs_from_the_quorum_is_quarantined_and_resynced(is_leader: bool) -> None:
     cluster = CorruptibleCluster(3)

@@ -17,6 +17,8 @@ from tests.support.marks import soak
 from tests.support.node.simulated_cluster import ZooKeeperCluster, retry
 from tests.support.node.zookeeper_clients import make_client
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=[1, *soak(2, 3)])
 def cluster(request: pytest.FixtureRequest) -> Iterator[ZooKeeperCluster]:
@@ -112,7 +114,6 @@ def test_session_and_its_ephemeral_znodes_survive_failover(cluster: ZooKeeperClu
     cluster.run(check_expired())
 
 
-@pytest.mark.integration
 def test_lagging_node_catches_up_from_a_snapshot(cluster: ZooKeeperCluster) -> None:
     lagging = next(node for node in cluster.nodes if node != cluster.leader())
     cluster.lose_power(lagging)

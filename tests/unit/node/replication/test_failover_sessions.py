@@ -13,8 +13,12 @@ from quorate.net.wire.zookeeper.protocol import PING_XID, Create, Op
 from quorate.node.config.config import LimitsConfig, NodeConfig, TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import Snapshotter
+from tests.support.marks import soak
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.raw_client import RawClient
+
+pytestmark = pytest.mark.integration
+
 
 SMALL_LOG_CACHE = LimitsConfig(max_log_cache_bytes=64 << 10)
 LOADING_S = 6.0
@@ -86,7 +90,7 @@ def test_leader_elected_during_snapshot_install_expires_restored_sessions(
     cluster.close()
 
 
-@pytest.mark.parametrize(("election_timeout_ms", "heartbeat_interval_ms"), [(6_000, 2_000), (60_000, 20_000)])
+@pytest.mark.parametrize(("election_timeout_ms", "heartbeat_interval_ms"), [(6_000, 2_000), *soak((60_000, 20_000))])
 def test_ping_latency_does_not_depend_on_the_heartbeat_interval(
     monkeypatch: pytest.MonkeyPatch, election_timeout_ms: int, heartbeat_interval_ms: int
 ) -> None:

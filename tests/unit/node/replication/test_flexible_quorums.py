@@ -15,6 +15,8 @@ from quorate.node.admin.operations import AdminOperations
 from quorate.node.rejoin import can_resync
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of, retry
 
+pytestmark = pytest.mark.integration
+
 
 def write(cluster: ZooKeeperCluster, path: str, limit_s: float = 10.0) -> None:
     """Create a znode, retrying after errors. Raises `TimeoutError` if that takes longer than `limit_s`."""

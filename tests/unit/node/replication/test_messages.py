@@ -111,6 +111,7 @@ def test_message_for_an_unknown_group_is_passed_on_to_the_node() -> None:
     assert READER.read(msgspec.msgpack.encode(items)) == items
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from([0, 1, 2, 2**63]), messages()), max_size=3))
 def test_replica_can_process_any_message_that_decodes(items: list[tuple[int, Any]]) -> None:
     """Any other input must raise one of the errors that close the connection."""
@@ -212,6 +213,7 @@ node_messages = (
 batches = st.builds(Batch, numbers, numbers, numbers, st.lists(commands, max_size=3))
 
 
+@pytest.mark.integration
 def test_arbitrary_peer_messages_do_not_crash_a_node() -> None:
     cluster = ZooKeeperCluster(3)
     leader = cluster.start_all()

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType
 
+import pytest
+
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, ZooKeeperError
 from quorate.common.runtime.random_source import RandomSource
@@ -133,6 +135,7 @@ def last_index(cluster: ZooKeeperCluster, node: int) -> int:
     return group.replica.status().last_index if group is not None else 0
 
 
+@pytest.mark.integration
 def test_snapshot_ending_in_a_void_entry_can_be_loaded_and_transferred() -> None:
     cluster = ZooKeeperCluster(3, protocol="paxos", spares=1)
     cluster.start_all()

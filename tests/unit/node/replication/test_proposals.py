@@ -465,6 +465,7 @@ def test_many_small_commands_also_trigger_backpressure() -> None:
     assert harness.is_backlogged()
 
 
+@pytest.mark.integration
 def test_continuously_forwarding_follower_never_hits_the_leader_timeout() -> None:
     """The queue never empties, because some commands are always waiting for those in flight."""
     harness = QueueHarness()
@@ -485,6 +486,7 @@ def test_continuously_forwarding_follower_never_hits_the_leader_timeout() -> Non
     assert "NO_LEADER" not in {outcome for outcome, _ in harness.outcomes}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("origin", [NODE, 2])
 def test_large_write_is_not_starved_by_other_writes(origin: int) -> None:
     """An entry of small commands also delays the next large command if it totals half a megabyte."""

@@ -11,13 +11,15 @@ from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import Remove
-from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
+
+pytestmark = pytest.mark.integration
+
 
 TIMEOUT_S = TimingConfig().election_timeout_ms / 1000
 
 
-@pytest.fixture(params=["raft", *integration("paxos", "zab")])
+@pytest.fixture(params=["raft", "paxos", "zab"])
 def cluster(request: pytest.FixtureRequest) -> ZooKeeperCluster:
     cluster = ZooKeeperCluster(protocol=request.param)
     cluster.start_all()

@@ -63,6 +63,7 @@ def assert_catches_up(cluster: ZooKeeperCluster, node: int, leader: int) -> None
     assert cluster.stores[node].digest() == cluster.stores[leader].digest()
 
 
+@pytest.mark.integration
 def test_follower_handles_a_newer_snapshot_while_loading_an_older_one(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
     cluster.lose_power(lagging)
@@ -86,6 +87,7 @@ def test_follower_handles_a_newer_snapshot_while_loading_an_older_one(monkeypatc
     cluster.close()
 
 
+@pytest.mark.integration
 def test_follower_handles_a_newer_snapshot_before_an_older_one_is_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
     cluster.lose_power(lagging)
@@ -107,6 +109,7 @@ def test_follower_handles_a_newer_snapshot_before_an_older_one_is_durable(monkey
     cluster.close()
 
 
+@pytest.mark.integration
 def test_snapshot_from_a_peer_supersedes_a_local_one() -> None:
     cluster, leader, lagging = start_cluster(limits=SMALL_LOG_CACHE)
     write_many(cluster, leader, 60)
@@ -147,6 +150,7 @@ def test_failed_snapshot_leaves_no_partial_file(monkeypatch: pytest.MonkeyPatch)
     cluster.close()
 
 
+@pytest.mark.integration
 def test_follower_with_a_full_disk_rejects_writes_promptly() -> None:
     cluster, leader, follower = start_cluster()
 
@@ -186,6 +190,7 @@ def fill_leader_disk(cluster: ZooKeeperCluster, leader: int) -> None:
         write_many(cluster, leader, 400)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_leader_with_a_full_disk_transfers_its_leadership(protocol: str) -> None:
     cluster, leader, follower = start_cluster(protocol=protocol)
@@ -198,6 +203,7 @@ def test_leader_with_a_full_disk_transfers_its_leadership(protocol: str) -> None
     cluster.close()
 
 
+@pytest.mark.integration
 def test_leader_with_a_full_disk_stays_until_a_quorum_can_write() -> None:
     cluster, leader, follower = start_cluster()
     cluster.lose_power(follower)
@@ -212,6 +218,7 @@ def test_leader_with_a_full_disk_stays_until_a_quorum_can_write() -> None:
     cluster.close()
 
 
+@pytest.mark.integration
 def test_leader_with_a_full_disk_stays_until_a_successor_can_be_elected() -> None:
     """With flexible quorums, the other voters may be enough to commit but too few to elect."""
     cluster, leader, _ = start_cluster(5, protocol="paxos:4+2")
@@ -270,6 +277,7 @@ def test_node_acknowledges_no_unpersisted_entries_after_an_internal_error(monkey
     cluster.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("power_loss", [False, True])
 @pytest.mark.parametrize("seed", [0, *soak(1, 2, 3)])
 def test_applied_pipelined_writes_are_always_a_prefix(seed: int, power_loss: bool) -> None:

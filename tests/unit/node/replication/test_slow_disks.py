@@ -13,11 +13,12 @@ from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.stall_detector import WINDOW_MS
 from quorate.services.membership.commands import Remove
-from tests.support.marks import integration
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
+pytestmark = pytest.mark.integration
 
-@pytest.mark.parametrize("protocol", ["zab", *integration("raft", "paxos")])
+
+@pytest.mark.parametrize("protocol", ["zab", "raft", "paxos"])
 def test_cluster_with_slow_disks_has_a_leader_most_of_the_time(protocol: str) -> None:
     """An election needs two sequential syncs, so it takes longer than the timeout that detects a silent leader."""
     cluster = ZooKeeperCluster(3, seed=1, protocol=protocol)

@@ -93,6 +93,7 @@ def test_snapshots_of_a_large_store_are_proportional_to_the_writes_and_staggered
     assert max(intervals) > 1.1 * min(intervals)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_node_that_needs_evicted_entries_gets_a_new_snapshot(protocol: str) -> None:
     cluster = ZooKeeperCluster(limits=SMALL_CACHE, protocol=protocol)
@@ -134,6 +135,7 @@ def test_failed_snapshot_is_retried_soon_if_a_peer_needs_it(monkeypatch: pytest.
     cluster.wait_for(lambda: cluster.is_serving(wiped) or None, snapshotter.RETRY_DELAY_MS / 2_000)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("node_count", [3, 5])
 def test_leadership_reaches_the_only_node_with_space_for_a_snapshot(node_count: int) -> None:
     cluster = ZooKeeperCluster(node_count, limits=SMALL_CACHE)
@@ -146,6 +148,7 @@ def test_leadership_reaches_the_only_node_with_space_for_a_snapshot(node_count: 
     assert cluster.nodes[leader]._monitor.metrics.leader_transfers["full"] == 1
 
 
+@pytest.mark.integration
 def test_operator_is_told_if_no_node_has_space_for_a_snapshot(caplog: pytest.LogCaptureFixture) -> None:
     cluster = ZooKeeperCluster(limits=SMALL_CACHE)
     cluster.start_all()
@@ -193,6 +196,7 @@ def test_only_a_routine_snapshot_is_paced_by_the_writes(monkeypatch: pytest.Monk
     assert (cluster.run(time_snapshot()) < 0.8) is (cause != "routine")
 
 
+@pytest.mark.integration
 def test_entries_are_not_rewritten_while_a_snapshot_is_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Trying that on every tick starved the installation of a large snapshot under load."""
     cluster = ZooKeeperCluster(limits=SMALL_CACHE)

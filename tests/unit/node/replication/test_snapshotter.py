@@ -101,6 +101,7 @@ def test_failed_snapshot_request_is_retried(monkeypatch: pytest.MonkeyPatch) -> 
     cluster.close()
 
 
+@pytest.mark.integration
 def test_backup_is_streamed_from_the_leader_if_no_snapshot_fits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,6 +166,7 @@ def test_backup_whose_snapshot_times_out_gets_a_reason(monkeypatch: pytest.Monke
     cluster.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("delete", [False, True])
 def test_wiped_node_resyncs_despite_a_corrupt_or_missing_leader_snapshot(
     delete: bool, caplog: pytest.LogCaptureFixture

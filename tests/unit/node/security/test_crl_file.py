@@ -207,6 +207,7 @@ def test_newer_list_can_drop_an_entry(directory: Path, caplog: pytest.LogCapture
     assert "no longer revokes 1 " in caplog.text
 
 
+@pytest.mark.integration
 def test_list_of_a_ca_is_needed_until_the_ca_is_removed(directory: Path) -> None:
     new = directory / "new"
     certs(new, "authority", "paris")

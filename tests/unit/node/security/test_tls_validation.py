@@ -118,6 +118,7 @@ def test_certificate_that_is_revoked_while_in_use_is_reported(directory: Path) -
     assert "is revoked" in security.tls["peer"].error and security.crl_status()["peer"].revoked == 1
 
 
+@pytest.mark.integration
 def test_superfluous_expired_cas_are_accepted(directory: Path) -> None:
     security = load(directory)
     use_intermediate(directory, -1, 7)

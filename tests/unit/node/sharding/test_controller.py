@@ -23,9 +23,11 @@ from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
-from tests.support.marks import integration
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
+
+pytestmark = pytest.mark.integration
+
 
 T = TypeVar("T")
 SERVICE = ShardedService(SHARDED_SERVICE, ShardJournal, RecordingRouter)
@@ -142,7 +144,7 @@ def test_dead_node_is_removed_or_replaced() -> None:
     assert cluster.store.voters == [0, 1, 4]
 
 
-@pytest.mark.parametrize("is_wiped", [False, *integration(True)])
+@pytest.mark.parametrize("is_wiped", [False, True])
 def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
     cluster = PlacedCluster(5, 4)
     nodes = cluster.shard(1).nodes
@@ -159,7 +161,7 @@ def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
         cluster.settle(lambda: target in cluster.store.voters and bool(cluster.store.removed))
 
 
-@pytest.mark.parametrize("cache_bytes", [*integration(1 << 20), 1], ids=["log", "snapshot"])
+@pytest.mark.parametrize("cache_bytes", [1 << 20, 1], ids=["log", "snapshot"])
 def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: int) -> None:
     class CachingCluster(PlacedCluster):
         def config(self, node: int) -> NodeConfig:
@@ -184,7 +186,6 @@ def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: in
     cluster.pass_time(0.1)  # Start the tasks that the change has created, or Python warns about them later.
 
 
-@pytest.mark.integration
 def test_data_directory_is_not_retired_while_a_shard_needs_it_for_its_quorum() -> None:
     """A node may start with an empty directory only because its volume was not mounted."""
     cluster = PlacedCluster(5, 2)

@@ -27,6 +27,9 @@ from tests.support.marks import soak
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
+pytestmark = pytest.mark.integration
+
+
 PLACEMENTS: dict[int, tuple[int, ...]] = {0: (0, 1, 2), 1: (1, 2, 3), 2: (0, 1, 3)}
 """Node 4 holds no shard."""
 
@@ -121,7 +124,6 @@ def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
     assert cluster.leader(CLUSTER_GROUP) is None
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, 1, *soak(*range(2, 10))])
 def test_crashes_while_shards_are_created_and_dropped_leave_no_replica_in_the_wrong_shard(seed: int) -> None:
     cluster, random = ShardedCluster(seed), Random(seed)

@@ -19,6 +19,9 @@ from tests.support.marks import soak
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.sharded_service import RecordingRouter, ShardJournal
 
+pytestmark = pytest.mark.integration
+
+
 T = TypeVar("T")
 
 

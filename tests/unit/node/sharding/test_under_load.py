@@ -12,13 +12,14 @@ from quorate.lab.simulation.harness.cluster import SimulatedCluster
 from quorate.node.config.config import PlacementConfig
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.membership.sharding import replica_sets
+from tests.support.marks import soak
 from tests.support.objects_cluster import sharded_cluster
 
 KEYS = [f"account{number}" for number in range(12)]
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, *soak(1)])
 def test_transfers_continue_while_replicas_move_and_a_zone_is_lost(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     zones = "aabbcc"
     monkeypatch.setattr(

@@ -16,6 +16,9 @@ import quorate
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, PAGE_SIZE, DataBrowser, KeyEditor, WaitQueueView
 from tests.support.e2e.cluster import eventually
 
+pytestmark = pytest.mark.integration
+
+
 T = TypeVar("T")
 
 

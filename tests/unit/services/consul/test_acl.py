@@ -62,6 +62,7 @@ def test_bootstrap_succeeds_once() -> None:
     assert cluster.put("/v1/kv/a", node=2, headers={"authorization": f"Bearer {secret}"}).json is True
 
 
+@pytest.mark.integration
 def test_permissions_follow_changes_of_roles_and_policies() -> None:
     cluster = secured_cluster()
     policy = cluster.put("/v1/acl/policy", {"Name": "p", "Rules": json.dumps(WRITE_KEYS)}, headers=ROOT).json
@@ -77,6 +78,7 @@ def test_permissions_follow_changes_of_roles_and_policies() -> None:
     assert "Policies" not in cluster.get("/v1/acl/role/name/r", headers=ROOT).json
 
 
+@pytest.mark.integration
 def test_parked_query_returns_nothing_after_its_token_is_revoked() -> None:
     cluster = secured_cluster()
     token = create_token(cluster, WRITE_KEYS)
@@ -87,6 +89,7 @@ def test_parked_query_returns_nothing_after_its_token_is_revoked() -> None:
     assert parked.result().text == "ACL not found"
 
 
+@pytest.mark.integration
 def test_expired_token_is_refused_and_deleted() -> None:
     cluster = secured_cluster(1)
     token = create_token(cluster, WRITE_KEYS, ExpirationTTL="1m")
@@ -97,6 +100,7 @@ def test_expired_token_is_refused_and_deleted() -> None:
     assert acl_rows.get_token(cluster.store(0), token["AccessorID"]) is None
 
 
+@pytest.mark.integration
 def test_node_that_missed_a_revocation_serves_only_stale_reads() -> None:
     cluster = secured_cluster()
     token, leader, lagging = create_token(cluster, WRITE_KEYS), cluster.leader, cluster.follower
@@ -109,6 +113,7 @@ def test_node_that_missed_a_revocation_serves_only_stale_reads() -> None:
     assert cluster.put(target, b"new", node=lagging).text == "ACL not found"
 
 
+@pytest.mark.integration
 def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.LogCaptureFixture) -> None:
     cluster = Cluster()
 

@@ -15,6 +15,8 @@ from quorate.services.consul.store import catalog_rows as rows
 from tests.support.consul.health_checks import SECOND_NS, get_check, register
 from tests.support.consul_cluster import Cluster, all_nodes
 
+pytestmark = pytest.mark.integration
+
 
 def start_cluster(**settings: Any) -> Cluster:
     cluster = Cluster(settings=ConsulConfig(**settings))
@@ -40,7 +42,6 @@ def test_only_the_crashed_leader_becomes_critical_and_it_recovers() -> None:
     cluster.wait_until(lambda: get_check(cluster, f"node-{crashed}", "serfHealth").status == "passing", 5)
 
 
-@pytest.mark.integration
 def test_partition_without_a_quorum_makes_no_node_critical() -> None:
     cluster = start_cluster()
     index = cluster.store(cluster.leader).index
@@ -69,7 +70,6 @@ def test_heartbeats_through_any_node_write_nothing_and_the_ttl_expires_without_t
     assert (check.status, check.output) == ("critical", "TTL expired (last output before timeout follows): ok")
 
 
-@pytest.mark.integration
 def test_critical_service_is_deregistered_after_a_minute_even_after_a_restart() -> None:
     cluster = start_cluster()
     agent = register(cluster, 0, ttl_ns=SECOND_NS, deregister_after_ns=SECOND_NS)
@@ -114,7 +114,6 @@ def test_registering_again_restarts_the_ttl() -> None:
     assert get_check(cluster, "node-0").status == "passing"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("event", ["service restarts", "agent is down"])
 def test_deregistration_timer_starts_again(event: str) -> None:
     cluster = start_cluster()

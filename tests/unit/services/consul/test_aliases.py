@@ -82,6 +82,7 @@ def test_alias_follows_an_instance_and_its_node(agent: Agent) -> None:
     assert agent.health() == missing
 
 
+@pytest.mark.integration
 def test_failure_passes_through_a_cycle_and_ends_with_its_cause(agent: Agent) -> None:
     for name, target in ("ab", "bc", "ca"):
         agent.add_alias(name, AliasNode="node-0", AliasService=target, OutputMaxSize=1)
@@ -119,6 +120,7 @@ def test_local_alias_shows_only_what_its_token_could_read() -> None:
     assert agent.read_count == 0
 
 
+@pytest.mark.integration
 def test_remote_alias_backs_off_and_fails_only_after_a_long_outage() -> None:
     agent = Agent(is_remote=True)
     agent.is_cut_off = True

@@ -291,6 +291,7 @@ def service_token(cluster: Cluster, name: str) -> dict[str, str]:
     return {"x-consul-token": token["SecretID"]}
 
 
+@pytest.mark.integration
 def test_same_id_on_another_agent_does_not_block_heartbeats() -> None:
     cluster = secured_cluster()
     victim, attacker = service_token(cluster, "victim"), service_token(cluster, "attacker")

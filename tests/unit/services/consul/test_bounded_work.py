@@ -171,6 +171,7 @@ def test_credentials_are_checked_before_filters_and_large_bodies(monkeypatch: py
         assert cluster.put("/v1/agent/service/register", large, headers=headers).status == 403
 
 
+@pytest.mark.integration
 def test_large_snapshot_is_not_buffered_without_the_permission_to_restore_it() -> None:
     cluster = secured_cluster(node_count=1)
     frontend, rng = cluster.frontend(0), random.Random(0)

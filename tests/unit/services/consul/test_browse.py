@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     KEY_CHANGED,
@@ -81,6 +83,7 @@ def test_least_healthy_instances_are_listed_and_output_is_hidden_from_observers(
         assert (first.node, first.address, first.checks[0].output) == ("vm9", "[::1]:80", output)
 
 
+@pytest.mark.integration
 def test_least_healthy_of_a_thousand_agents_are_listed_and_the_others_can_be_searched() -> None:
     cluster, browser = start()
     submit = cluster.frontend(0).backend.submit

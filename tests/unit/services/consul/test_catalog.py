@@ -122,6 +122,7 @@ def random_edit(rng: random.Random) -> tuple[str, dict[str, Any]]:
     return "register", body
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("edit_count", [60, pytest.param(1500, marks=pytest.mark.soak)])
 def test_index_grows_whenever_a_result_changes_and_no_rows_are_left_behind(edit_count: int) -> None:
     cluster, rng = start(1), random.Random(edit_count)

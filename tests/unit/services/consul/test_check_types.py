@@ -164,6 +164,7 @@ def test_invalid_checks_are_refused_and_the_catalog_shows_definitions() -> None:
         assert (check["Type"], check["Definition"]) == (kind, definition)
 
 
+@pytest.mark.integration
 def test_checks_do_not_import_protobuf() -> None:
     code = "import sys, quorate.services.consul.agent.check_runner; sys.exit('google.protobuf' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

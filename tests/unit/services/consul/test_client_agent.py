@@ -100,6 +100,7 @@ def cluster() -> Iterator[AgentCluster]:
         gc.collect(0)
 
 
+@pytest.mark.integration
 def test_killed_agent_fails_within_15_seconds_and_recovers(cluster: AgentCluster) -> None:
     cluster.host.kill(power_loss=True)
     cluster.sleep(8)
@@ -110,6 +111,7 @@ def test_killed_agent_fails_within_15_seconds_and_recovers(cluster: AgentCluster
     cluster.wait_until(cluster.is_passing, 1)
 
 
+@pytest.mark.integration
 def test_failed_agent_is_removed_later(cluster: AgentCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_liveness, "REMOVE_AFTER_MS", 3_000)
     cluster.host.kill()
@@ -119,6 +121,7 @@ def test_failed_agent_is_removed_later(cluster: AgentCluster, monkeypatch: pytes
     cluster.wait_until(lambda: cluster.node() is None, 2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("outage", ["power loss", "pause", "no quorum"])
 def test_long_outage_of_all_servers_fails_no_agent(cluster: AgentCluster, outage: str) -> None:
     def disable(node: int) -> Undo | None:
@@ -136,6 +139,7 @@ def test_long_outage_of_all_servers_fails_no_agent(cluster: AgentCluster, outage
     assert cluster.is_locked() and cluster.get("/v1/health/service/new?passing").json
 
 
+@pytest.mark.integration
 def test_heartbeats_and_repeated_registrations_write_no_log_entries(cluster: AgentCluster) -> None:
     cluster.sleep(2)
     index = cluster.nodes.applied_index(0)
@@ -146,6 +150,7 @@ def test_heartbeats_and_repeated_registrations_write_no_log_entries(cluster: Age
     assert cluster.nodes.applied_index(0) == index and cluster.is_locked()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fault", ["hung", "isolated", "killed"])
 def test_heartbeats_and_blocking_queries_leave_a_faulty_server(cluster: AgentCluster, fault: str) -> None:
     server, query = cluster.used_server(), cluster.start_query()
@@ -164,6 +169,7 @@ def test_heartbeats_and_blocking_queries_leave_a_faulty_server(cluster: AgentClu
     assert cluster.is_locked()
 
 
+@pytest.mark.integration
 def test_blocking_query_follows_the_heartbeats_back_to_the_first_server(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
@@ -182,6 +188,7 @@ def test_blocking_query_follows_the_heartbeats_back_to_the_first_server(
     assert query.result().json[0]["Flags"] == 7
 
 
+@pytest.mark.integration
 def test_write_with_an_unknown_outcome_is_not_repeated(cluster: AgentCluster) -> None:
     cluster.faults.cut([(node_host(cluster.used_server()), cluster.host.host)])
     reply = cluster.ask("PUT", "kv/new?cas=0")
@@ -189,6 +196,7 @@ def test_write_with_an_unknown_outcome_is_not_repeated(cluster: AgentCluster) ->
     assert cluster.ask("GET", "kv/new").status == 200
 
 
+@pytest.mark.integration
 def test_full_disk_fails_registrations_but_not_the_agent(cluster: AgentCluster) -> None:
     cluster.host.disk.capacity_bytes = cluster.host.disk.used_bytes()
     assert cluster.ask("PUT", "agent/check/fail/service:web").status == 200
@@ -205,6 +213,7 @@ def test_full_disk_fails_registrations_but_not_the_agent(cluster: AgentCluster) 
     assert set(cluster.ask("GET", "agent/checks").json) == {"_node_maintenance", "service:web"}
 
 
+@pytest.mark.integration
 def test_health_stays_current_at_the_storage_quota(cluster: AgentCluster) -> None:
     cluster.set_used_quota(1 << 60)
     assert cluster.ask("PUT", "agent/service/register", {"Name": "new"}).status == 200
@@ -227,6 +236,7 @@ def test_health_stays_current_at_the_storage_quota(cluster: AgentCluster) -> Non
     assert cluster.get("/v1/catalog/service/new").json
 
 
+@pytest.mark.integration
 def test_replaced_agent_creates_no_session_on_the_node_of_its_namesake(cluster: AgentCluster) -> None:
     namesake = cluster.start_agent(1)
     cluster.sleep(1)
@@ -237,6 +247,7 @@ def test_replaced_agent_creates_no_session_on_the_node_of_its_namesake(cluster: 
     assert "Missing node registration" in cluster.ask("PUT", "session/create").text
 
 
+@pytest.mark.integration
 def test_delayed_registration_does_not_undo_a_leave(cluster: AgentCluster) -> None:
     node = cluster.node()
     assert node is not None
@@ -249,6 +260,7 @@ def test_delayed_registration_does_not_undo_a_leave(cluster: AgentCluster) -> No
     cluster.wait_until(cluster.is_passing, 1)
 
 
+@pytest.mark.integration
 def test_delayed_write_is_refused_after_the_agent_has_undone_its_change(cluster: AgentCluster) -> None:
     version, server = cluster.version(), cluster.used_server()
     undos: list[Undo] = []
@@ -269,6 +281,7 @@ def test_delayed_write_is_refused_after_the_agent_has_undone_its_change(cluster:
     assert cluster.is_passing() and cluster.is_locked()
 
 
+@pytest.mark.integration
 def test_foreign_instances_are_removed_with_few_writes(cluster: AgentCluster) -> None:
     resume = cluster.cut(servers.parse_address(cluster.host.address)[0], 0, 1, 2)
     before = cluster.get("/v1/catalog/services").json
@@ -280,6 +293,7 @@ def test_foreign_instances_are_removed_with_few_writes(cluster: AgentCluster) ->
     assert cluster.store(0).index - index < 5
 
 
+@pytest.mark.integration
 def test_large_body_is_refused_before_the_agent_buffers_it(cluster: AgentCluster) -> None:
     cluster.cut(servers.parse_address(cluster.host.address)[0], 0, 1, 2)
     reply = cluster.ask("PUT", "snapshot", "x" * (9 << 20))
@@ -306,6 +320,7 @@ def test_full_agent_can_enter_maintenance(cluster: AgentCluster, monkeypatch: py
     assert not cluster.is_passing()
 
 
+@pytest.mark.integration
 def test_service_whose_outputs_exceed_one_request_is_registered_again(cluster: AgentCluster) -> None:
     checks = [{"CheckID": name, "TTL": "1h", "OutputMaxSize": 1 << 20} for name in "abc"]
     assert cluster.ask("PUT", "agent/service/register", {"Name": "db", "Checks": checks}).status == 200
@@ -316,6 +331,7 @@ def test_service_whose_outputs_exceed_one_request_is_registered_again(cluster: A
     assert [len(check["Output"]) for check in cluster.get("/v1/health/checks/db").json] == [400_000] * 3
 
 
+@pytest.mark.integration
 def test_failing_check_that_exceeds_the_quota_still_hides_its_instance(cluster: AgentCluster) -> None:
     cluster.set_used_quota(1 << 60)
     replacement = WEB | {"Check": {"CheckID": "new", "TTL": "1h"}}

@@ -144,6 +144,7 @@ def test_lookup(service: DnsService, name: str, type_: str, expected: str | list
     assert (dns.rcode.to_text(response.rcode()) if response.rcode() else records) == expected
 
 
+@pytest.mark.integration
 def test_responses_fit_the_transport_and_keep_the_addresses_of_their_targets(service: DnsService) -> None:
     assert len(ask(service, "many.service.consul", "SRV").answer) == 3
     assert len(ask(service, "many.service.consul", "SRV", is_tcp=True).additional) == MANY
@@ -154,6 +155,7 @@ def test_responses_fit_the_transport_and_keep_the_addresses_of_their_targets(ser
     assert ask(service, "consul", "SOA", use_edns=1, payload=512).rcode() == dns.rcode.BADVERS
 
 
+@pytest.mark.integration
 def test_corrupt_queries_get_a_response_or_none(service: DnsService) -> None:
     generator = random.Random(0)
     for name in ("_web._v1.service.consul", "0a080001.addr.consul", "1.0.8.10.in-addr.arpa"):
@@ -165,6 +167,7 @@ def test_corrupt_queries_get_a_response_or_none(service: DnsService) -> None:
             assert response is None or (response[:2] == wire[:2] and not wire[2] & 0x80)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("token", "is_allowed"), [("", False), ("unknown", False), ("root", True)])
 def test_queries_have_the_permissions_of_the_dns_token(token: str, is_allowed: bool) -> None:
     settings = ConsulConfig(acl_enabled=True, acl_default_policy="deny", acl_management_token="root", dns_token=token)
@@ -211,6 +214,7 @@ def test_udp_response_comes_from_the_address_that_was_asked(service: DnsService)
     asyncio.run(run())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [1232, 8192, 23_500])
 def test_response_fills_the_edns_size_with_compressed_names(service: DnsService, size: int) -> None:
     response = ask(service, "many.service.consul", "SRV", use_edns=0, payload=size)
@@ -219,6 +223,7 @@ def test_response_fills_the_edns_size_with_compressed_names(service: DnsService,
     assert len(response.answer) >= (size - 48) // 60 - 5 * (size > 16_384)
 
 
+@pytest.mark.integration
 def test_memory_of_concurrent_large_lookups_is_bounded(service: DnsService) -> None:
     def count() -> int:
         return len(ask(service, "many.service.consul", "SRV", use_edns=0, payload=65_535).answer)
@@ -360,6 +365,7 @@ def test_only_an_unreachable_catalog_is_a_server_fault(service: DnsService) -> N
     asyncio.run(run())
 
 
+@pytest.mark.integration
 def test_own_address_follows_its_name_and_survives_failed_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     addresses: list[str] = []
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 
+import pytest
+
 from quorate.common.runtime.memory import WATCHES
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.store.kv import DeleteKey, DeleteTree, SetKey
@@ -14,6 +16,7 @@ from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster, Reply
 
 
+@pytest.mark.integration
 def test_write_wakes_only_the_queries_that_depend_on_it() -> None:
     cluster = Cluster()
     assert cluster.put("/v1/kv/a/b?flags=7", b"one").json is True
@@ -103,6 +106,7 @@ def test_transaction_has_one_index_and_reads_its_own_writes() -> None:
     assert len({each["ModifyIndex"] for each in results}) == 1
 
 
+@pytest.mark.integration
 def test_large_listing_is_a_snapshot_and_a_large_deletion_is_atomic() -> None:
     cluster = Cluster(node_count=1)
     set_keys(cluster, "a/", 1_500, bytes(200))

@@ -167,6 +167,7 @@ def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
     assert allow_list.allows("a.example.com") and not allow_list.allows("127.0.0.1\0.example.com")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("silent_services", "delay_s"), [(1, 3), (3, 62)])
 def test_silent_targets_do_not_stop_other_checks(
     silent_services: int, delay_s: int, monkeypatch: pytest.MonkeyPatch

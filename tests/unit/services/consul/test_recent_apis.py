@@ -9,6 +9,8 @@ import pytest
 from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 from tests.support.consul_cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def cluster() -> Cluster:

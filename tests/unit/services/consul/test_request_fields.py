@@ -47,7 +47,7 @@ def with_one_field_set(value: Any) -> list[Any]:
 
 @pytest.mark.parametrize(("path", "body"), CURRENT_CLIENT_BODIES.items())
 def test_unsupported_field_is_accepted_only_if_empty(path: str, body: Any) -> None:
-    cluster = secured_cluster()
+    cluster = secured_cluster(1)
     for variant in with_one_field_set(body):
         reply = cluster.put(f"/v1/{path}", variant, headers=ROOT)
         assert reply.status >= 400, variant

@@ -9,6 +9,7 @@ from tests.support.consul.acl_helpers import ROOT, create_token, secured_cluster
 RULES = {"key_prefix": {"": {"policy": "read"}}}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("change", ["delete token", "unlink policy", "delete policy", "change policy", "expire"])
 def test_blocking_query_ends_with_its_permission(change: str) -> None:
     cluster = secured_cluster(1)

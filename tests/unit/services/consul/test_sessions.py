@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from quorate.services.consul.store import catalog, sessions
 from quorate.services.consul.store.catalog_rows import CRITICAL, PASSING, Check, Node
 from quorate.services.consul.store.state import Command, encode
 from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster
+
+pytestmark = pytest.mark.integration
 
 
 def create_cluster() -> Cluster:

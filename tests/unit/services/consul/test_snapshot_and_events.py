@@ -18,6 +18,7 @@ from quorate.services.consul.store.store import ConsulStore
 from tests.support.consul_cluster import Cluster
 
 
+@pytest.mark.integration
 def test_restore_replaces_the_data_and_wakes_queries_with_a_new_index() -> None:
     cluster, large = Cluster(), random.Random(0).randbytes(300_000)
     cluster.put("/v1/kv/large", large)
@@ -49,6 +50,7 @@ def change_watched_results(cluster: Cluster, node: int) -> None:
     cluster.put("/v1/agent/service/register", {"Name": "web"}, node=node)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cause", ["lagging follower", "restore"])
 def test_parked_queries_wake_when_a_snapshot_replaces_the_store(cause: str) -> None:
     cluster = Cluster()
@@ -113,6 +115,7 @@ def test_newer_restore_supersedes_an_unfinished_one() -> None:
     assert len(store.table) == 0 and store.index == store.min_index == 51
 
 
+@pytest.mark.integration
 def test_event_query_blocks_while_the_last_event_for_its_agent_is_the_same() -> None:
     cluster = Cluster()
     cluster.sleep(1)

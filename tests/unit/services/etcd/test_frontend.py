@@ -172,6 +172,7 @@ def test_only_serializable_reads_skip_read_index(frontends: ClusterHarness) -> N
         future.result()
 
 
+@pytest.mark.integration
 def test_compaction_removes_old_versions_on_every_node() -> None:
     with running_frontends(2) as frontends:
         puts = [
@@ -320,6 +321,7 @@ def _watch(
     return requests, iter(open_stream(iter(requests.get, None), timeout=20, metadata=tuple(metadata.items())))
 
 
+@pytest.mark.integration
 def test_require_leader_stream_ends_without_leader(frontends: ClusterHarness) -> None:
     requests, plain_stream = _watch(frontends)
     leader_requests, leader_stream = _watch(frontends, hasleader="true")
@@ -376,6 +378,7 @@ def test_member_list_on_every_node_has_all_urls() -> None:
             assert response.header.revision == 0 and response.header.member_id == etcd_member_id(CLUSTER_ID, node)
 
 
+@pytest.mark.integration
 def test_member_list_advertises_https_with_tls(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     with running_frontends(

@@ -16,6 +16,9 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, delete, nested, put, read
 
+pytestmark = pytest.mark.integration
+
+
 SEEDS: dict[str, list[Message]] = {
     "/etcdserverpb.KV/Range": [
         pb.RangeRequest(

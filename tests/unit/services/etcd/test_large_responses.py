@@ -43,6 +43,7 @@ def finish_read(pinned_read: PinnedRead) -> ChunkedMessage:
     return ChunkedMessage(pinned_read.parts)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, *soak(1, 2)])
 def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
@@ -122,6 +123,7 @@ def frontends() -> Iterator[ClusterHarness]:
         yield frontends
 
 
+@pytest.mark.integration
 def test_140_mb_response_is_delivered_over_grpc(frontends: ClusterHarness) -> None:
     address = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
     with grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
@@ -141,6 +143,7 @@ def test_400_mb_response_is_delivered_as_json(frontends: ClusterHarness) -> None
     assert sum(map(len, iter(lambda: response.read(1 << 20), b""))) > 400_000_000
 
 
+@pytest.mark.integration
 def test_the_json_element_limit_follows_max_txn_ops(frontends: ClusterHarness) -> None:
     operations = [{"request_range": {"key": "YQ==", "limit": 1, "keys_only": True, "serializable": True}}] * 4_000
     endpoint = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
@@ -170,6 +173,7 @@ class Watcher:
                 return events
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [20, 40])
 @pytest.mark.parametrize("fragment", [False, True])
 def test_a_watch_receives_a_large_deletion_and_then_continues(

@@ -66,6 +66,7 @@ def test_txn_reads_and_deletes_all_keys(frontends: ClusterHarness) -> None:
     assert response.header.revision == KEY_COUNT + 2
 
 
+@pytest.mark.integration
 def test_slow_reads_are_abandoned_when_clients_cancel(frontends: ClusterHarness) -> None:
     by_value = pb.RangeRequest(**ALL_KEYS, sort_target=pb.RangeRequest.VALUE, sort_order=pb.RangeRequest.DESCEND)
     calls = [frontends.start_call(RANGE, by_value, pb.RangeResponse) for _ in range(300)]

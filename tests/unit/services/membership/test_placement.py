@@ -81,6 +81,7 @@ def test_any_placement_converges(labels: dict[int, NodeLabels], count: int, star
         assert all(len(nodes) == count and follows_rules(labels, nodes) for nodes in result.values())
 
 
+@pytest.mark.integration
 @given(st.integers(3, 8), st.integers(1, 40))
 def test_joining_and_leaving_move_only_the_share_of_that_node(nodes: int, shards: int) -> None:
     placement = place_new_shards(unlabelled(nodes), {}, range(shards), 3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -145,6 +146,7 @@ def retired_incarnations(before: ClusterStore, after: ClusterStore, command: Any
     return set()
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(st.integers(0, 4), action_lists)
 def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[AnyCommand | str]) -> None:
@@ -185,6 +187,7 @@ def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[Any
         )
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(st.integers(1, 3), action_lists)
 def test_automatic_commands_always_terminate(voters: int, actions: list[AnyCommand | str]) -> None:

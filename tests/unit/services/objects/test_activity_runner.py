@@ -15,6 +15,9 @@ from quorate.services.objects.store.store import SWEEP_BATCH_SIZE
 from tests.support.objects.releases import load_source
 from tests.support.objects_cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
+
 SOURCE = """
 import asyncio
 from quorate.lab.simulation.workloads.objects.worker_process import current_process

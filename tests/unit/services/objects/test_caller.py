@@ -16,6 +16,9 @@ from quorate.services.objects.eventual.requests import EventualOptions, Eventual
 from quorate.services.objects.execution.result import STRONG_READ, RequestResult, await_result
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
+pytestmark = pytest.mark.integration
+
+
 BOOK = ObjectName("book", "a")
 NAMES = ["ann", "", "bob", "eve"]
 
@@ -49,7 +52,7 @@ async def sign(t: quorate.Transaction) -> str | None:
     return t.caller
 
 
-@pytest.fixture(params=["one shard", pytest.param("sharded", marks=pytest.mark.integration)])
+@pytest.fixture(params=["one shard", "sharded"])
 def cluster(request: pytest.FixtureRequest) -> Cluster:
     if request.param == "sharded":
         return sharded_cluster(4, 2, served=(Book, Wall, sign))

@@ -17,6 +17,9 @@ from quorate.services.objects.tasks import task_scheduler
 from tests.support.objects.tasks import ORIGIN, change, list_tasks
 from tests.support.objects_cluster import APPLES, Cluster
 
+pytestmark = pytest.mark.integration
+
+
 WEBHOOK = TaskSpec(0, "https://example.com/hook", b"{}")
 
 
@@ -76,7 +79,6 @@ def test_former_leader_reports_the_failure_of_its_request() -> None:
     assert (len(cluster.requests), list_tasks(cluster)) == (2, [])
 
 
-@pytest.mark.integration
 def test_late_failure_does_not_revive_a_cancelled_task() -> None:
     cluster = SlowReceiver(WEBHOOK, responses=((1, 401),))
     assert change(cluster, "cancel", list_tasks(cluster)[0]) is None
@@ -84,7 +86,6 @@ def test_late_failure_does_not_revive_a_cancelled_task() -> None:
     assert list_tasks(cluster) == []
 
 
-@pytest.mark.integration
 def test_call_that_is_cancelled_while_it_runs_has_no_effect() -> None:
     cluster = SlowReceiver(TaskSpec(0, "/cell/apples/add", b'{"n": 1, "takes_s": 0.8}'))
     assert change(cluster, "cancel", list_tasks(cluster)[0]) is None
@@ -92,7 +93,6 @@ def test_call_that_is_cancelled_while_it_runs_has_no_effect() -> None:
     assert cluster.count() == 0
 
 
-@pytest.mark.integration
 def test_cancel_whose_response_is_lost_does_not_claim_that_the_task_ran(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SlowReceiver(WEBHOOK, responses=((0, 401),))
     send = cluster.frontend(0).client.request
@@ -108,7 +108,6 @@ def test_cancel_whose_response_is_lost_does_not_claim_that_the_task_ran(monkeypa
     assert problem is not None and problem.code == "unknown"
 
 
-@pytest.mark.integration
 def test_cancelled_timer_stays_cancelled_after_a_restart() -> None:
     """https://github.com/celery/celery/issues/4300 and https://github.com/dapr/dapr/issues/2705"""
     cluster = SlowReceiver()
@@ -127,7 +126,6 @@ def test_cancelled_timer_stays_cancelled_after_a_restart() -> None:
     assert cluster.count() == 10
 
 
-@pytest.mark.integration
 def test_retrying_all_dead_letters_ends_although_they_fail_again() -> None:
     """https://github.com/sidekiq/sidekiq/issues/6481"""
     cluster, after, retried = SlowReceiver(*[WEBHOOK] * 5, responses=((0, 401),) * 10), "", []
@@ -139,7 +137,6 @@ def test_retrying_all_dead_letters_ends_although_they_fail_again() -> None:
     assert len(cluster.requests) == 10
 
 
-@pytest.mark.integration
 def test_repeated_retries_send_one_request() -> None:
     """https://github.com/sidekiq/sidekiq/issues/3436"""
     cluster = SlowReceiver(WEBHOOK, responses=((0, 401), (2, 200)))
@@ -151,7 +148,6 @@ def test_repeated_retries_send_one_request() -> None:
     assert (len(cluster.requests), list_tasks(cluster)) == (2, [])
 
 
-@pytest.mark.integration
 def test_retried_dead_letter_gets_all_its_attempts_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """https://github.com/taskforcesh/bullmq/issues/2152"""
     monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 2)
@@ -162,7 +158,6 @@ def test_retried_dead_letter_gets_all_its_attempts_again(monkeypatch: pytest.Mon
     assert [(task.state, task.attempts) for task in list_tasks(cluster)] == [("pending", 1)]
 
 
-@pytest.mark.integration
 def test_task_that_ends_its_worker_is_kept_with_its_error() -> None:
     """https://github.com/dapr/dapr/issues/8194"""
     cluster = SlowReceiver(TaskSpec(0, "/cell/apples/hang", b"{}"))

@@ -100,6 +100,7 @@ def cluster_with(*specs: TaskSpec) -> Cluster:
     return cluster
 
 
+@pytest.mark.integration
 def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_secret(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -117,6 +118,7 @@ def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_sec
     assert (problem := change(cluster, "retry", task)) is not None and problem.code == "not_found"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("url", ["https://example.com#token=hunter2", "https://example.com#ann@other.example"])
 def test_target_omits_the_fragment(url: str) -> None:
     assert [task.target for task in list_tasks(cluster_with(TaskSpec(0, url, b"")))] == ["https://example.com"]
@@ -127,6 +129,7 @@ def test_only_the_host_of_a_url_is_shown(rest: str) -> None:
     assert redact_url(f"https://[::1]:8443{rest}") == "https://[::1]:8443"
 
 
+@pytest.mark.integration
 def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 2)
     urls = "/cell/apples/renamed", "/renamed/apples/add", "/cell/apples/add", "/renamed", "/move"
@@ -138,6 +141,7 @@ def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.Monk
     assert [task.state for task in list_tasks(cluster)] == ["failed"] * 6
 
 
+@pytest.mark.integration
 def test_dead_letters_move_with_their_slots_and_take_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_manager, "MAX_SCAN_ROWS", 2)
     cluster = cluster_with()

@@ -44,6 +44,7 @@ def cluster() -> Iterator[Cluster]:
         gc.collect()
 
 
+@pytest.mark.integration
 def test_any_node_accepts_calls(cluster: Cluster) -> None:
     results = [cluster.add(node, APPLES, 5) for node in range(3)]
     values = [result.value for result in results]
@@ -61,6 +62,7 @@ def test_transaction_is_atomic(cluster: Cluster) -> None:
     assert cluster.add(1, PEARS, 0).value == b"3"
 
 
+@pytest.mark.integration
 def test_contending_transactions_are_serialized_with_few_retries(cluster: Cluster) -> None:
     cluster.add(0, APPLES, 90)
     arguments = b'{"source": "apples", "to": "pears", "n": 1}'
@@ -80,6 +82,7 @@ def _is_pending(task: asyncio.Task[RequestResult]) -> bool:
     return not task.done()
 
 
+@pytest.mark.integration
 def test_no_commit_depends_on_a_discarded_execution(cluster: Cluster) -> None:
     cluster.add(0, APPLES, 5)
     leader, node, simulation = cluster.leader, cluster.follower, cluster.simulation
@@ -148,6 +151,7 @@ def test_calls_survive_a_leader_crash(cluster: Cluster) -> None:
     assert {run.result().value for run in runs} == {b"[0,0]"}
 
 
+@pytest.mark.integration
 def test_large_calls_are_not_forwarded_out_of_order_or_after_their_deadline(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +193,7 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
     assert len(forwarded_sizes) == 4
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["call", "run"])
 def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: Cluster, name: str) -> None:
     cluster.add(0, PEARS, 5)
@@ -277,6 +282,7 @@ def test_request_id_from_the_future_is_rejected_with_the_current_time(cluster: C
     assert cluster.run(node, frontend.run("move", arguments)).value == b"[4,1]"
 
 
+@pytest.mark.integration
 def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) -> None:
     frontend, machine = cluster.frontend(cluster.leader), cluster.nodes.machine(cluster.leader)
     methods = [("add", b'{"n":1}'), ("hang", b"{}"), ("add", b'{"n":1}'), ("grow", b'{"bytes":2000000}')]
@@ -288,6 +294,7 @@ def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) 
     ]
 
 
+@pytest.mark.integration
 def test_leader_that_cannot_load_the_code_gives_up_leadership(cluster: Cluster) -> None:
     leader = cluster.leader
     cluster.process_behavior.can_load = False
@@ -328,6 +335,7 @@ def test_reads_report_their_consistency_level_and_age(cluster: Cluster) -> None:
     assert (changed.value, changed.level) == (b"6", ConsistencyLevel.STRONG)
 
 
+@pytest.mark.integration
 def test_tasks_run_when_they_are_due(cluster: Cluster) -> None:
     cluster.add(0, PEARS, 0)
     at_ms = cluster.time_ms() + 2000
@@ -347,6 +355,7 @@ def test_tasks_run_when_they_are_due(cluster: Cluster) -> None:
     assert group is not None and group.store.stats()["tasks"] == 0
 
 
+@pytest.mark.integration
 def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(cluster: Cluster) -> None:
     leader = cluster.leader
     task = {"at_ms": 0, "url": "/move", "body": {"source": "apples", "to": "pears", "n": 1}}
@@ -359,6 +368,7 @@ def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(
     assert cluster.add(leader, PEARS, 0).value == b"1"
 
 
+@pytest.mark.integration
 def test_task_is_retried_until_its_method_exists(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """During a rolling upgrade, the leader may still run older code that lacks the method."""
     later = [{"at_ms": cluster.time_ms(), "url": "/cell/pears/gain", "body": {"n": 7}}]
@@ -378,6 +388,7 @@ def test_transaction_that_reads_too_much_is_rejected(cluster: Cluster, monkeypat
     assert rejected is not None and rejected.code == "too_large"
 
 
+@pytest.mark.integration
 def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> None:
     cluster.statuses = [None] * MAX_POSTS_PER_HOST + [200]
     silent = [{"at_ms": 0, "url": "https://silent.example/", "body": {}}] * 1000
@@ -395,6 +406,7 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
     ]
 
 
+@pytest.mark.integration
 def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
     urls = [f"https://{host}.example/" for host in range(40) for _ in range(MAX_POSTS_PER_HOST)]
     cluster.statuses = [None] * len(urls)
@@ -406,6 +418,7 @@ def test_no_two_hosts_share_a_queue(cluster: Cluster) -> None:
     assert len({*hosts}) == 40 and hosts.count("https://0") == MAX_POSTS_PER_HOST
 
 
+@pytest.mark.integration
 def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
     for number in range(5):
         cluster.add(0, ObjectName("cell", f"{number}"), 1)
@@ -419,6 +432,7 @@ def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
     assert cluster.run(1, frontend.list("cell", "2")).keys == ("4",)
 
 
+@pytest.mark.integration
 def test_requests_survive_worker_restarts(cluster: Cluster) -> None:
     cluster.process_behavior.max_step_s, cluster.process_behavior.restart_probability = 0.01, 0.1
     assert [cluster.add(1, APPLES, 1).value for _ in range(30)] == [b"%d" % number for number in range(1, 31)]

@@ -62,6 +62,7 @@ def test_usage_of_callers_survives_a_snapshot_and_ends_with_the_results() -> Non
     assert store.results.callers.has_room_for("eve", 8)
 
 
+@pytest.mark.integration
 def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> None:
     for number in range(3):
         assert [cluster.add(node, APPLES, 1, f"{UUID}{number}").value for node in range(3)] == [
@@ -81,6 +82,7 @@ def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> 
     assert cluster.add(0, APPLES, 1, "new").value == b"4"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("jump_ms", [600_000, 400 * MAX_CLOCK_SKEW_MS])
 def test_store_returns_to_the_correct_time_after_a_fast_leader(cluster: Cluster, jump_ms: int) -> None:
     leader = cluster.leader

@@ -48,7 +48,10 @@ class Boxes(Cluster):
         for node in nodes:
             self.nodes.kill(node)
             self.boot(node)
-            self.sleep(3)
+            self.wait_until(
+                lambda: len(self.routers()) == 3 and all(each.catalogue for each in self.routers().values())
+            )
+        self.sleep(3)
 
     def query(self, parameters: str, node: int = 0) -> Any:
         """Return the numbers of the boxes on all pages, or the name of the error."""
@@ -88,6 +91,7 @@ def test_every_plan_equals_a_full_scan_after_a_reshard(monkeypatch: pytest.Monke
                 assert cluster.query(f"{selection}&limit=3&order_by=-{order}") == expected[::-1]
 
 
+@pytest.mark.integration
 def test_object_that_changes_during_a_query_is_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Boxes(INDEXED, 8)
     list_keys = cluster.frontend(0).lister.list
@@ -104,6 +108,7 @@ def test_object_that_changes_during_a_query_is_checked_again(monkeypatch: pytest
     assert cluster.query("group=1&order_by=size") == [4, 7]
 
 
+@pytest.mark.integration
 def test_index_is_built_after_the_rollout_and_dropped_by_a_rollback() -> None:
     cluster = Boxes(PLAIN, 6)
     used_bytes = cluster.shard(0).quota.used_bytes()
@@ -124,6 +129,7 @@ def test_index_is_built_after_the_rollout_and_dropped_by_a_rollback() -> None:
     assert cluster.query("group=1") == [1, 4, 7]
 
 
+@pytest.mark.integration
 def test_migration_rebuilds_the_index_and_can_still_be_rolled_back() -> None:
     cluster = Boxes(INDEXED, 3)
     cluster.deploy(MIGRATED, 0, 1, 2)
@@ -132,6 +138,7 @@ def test_migration_rebuilds_the_index_and_can_still_be_rolled_back() -> None:
     assert cluster.query("size=7") == [1]
 
 
+@pytest.mark.integration
 def test_corrected_upgrade_corrects_the_index() -> None:
     cluster = Boxes(INDEXED, 3)
     cluster.deploy(MIGRATED, 0, 1, 2)
@@ -142,6 +149,7 @@ def test_corrected_upgrade_corrects_the_index() -> None:
     assert cluster.shard(0).store.objects.get(b"box\x0001") == row
 
 
+@pytest.mark.integration
 def test_new_version_without_an_upgrade_keeps_its_indexes() -> None:
     cluster = Boxes(INDEXED, 3)
     cluster.deploy(INDEXED.replace("Object", "Object, version=2").replace("size: int", "size: float | None"), 0, 1)
@@ -149,6 +157,7 @@ def test_new_version_without_an_upgrade_keeps_its_indexes() -> None:
     assert cluster.query("size=7") == cluster.query("size=7", node=2) == [1, 12]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("order", "n"), [("size", 3), ("-size", 0)])
 def test_object_that_moves_beyond_its_page_keeps_the_order(monkeypatch: pytest.MonkeyPatch, order: str, n: int) -> None:
     cluster = Boxes(INDEXED, 3)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.messages import ObjectName
@@ -14,6 +16,7 @@ from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import Cluster
 
 
+@pytest.mark.integration
 def test_concurrent_listings_read_a_bounded_number_of_objects() -> None:
     cluster = Cluster()
     for number in range(120):

@@ -138,6 +138,7 @@ def random_commit(random: Random, store: ObjectsStore) -> Commit:
     return Commit(reads, states, ((request_key, b"told"),), tasks, tuple(key.decode() for key in due))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(20))
 def test_snapshot_captures_the_state_at_its_start(seed: int) -> None:
     random = Random(seed)

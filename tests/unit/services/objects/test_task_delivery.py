@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.store.commands import Commit, Task, object_key
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
 from tests.support.objects.tasks import ThreeShards
+
+pytestmark = pytest.mark.integration
 
 
 def test_calls_to_another_shard_take_effect_once_and_an_object_error_fails_the_task() -> None:

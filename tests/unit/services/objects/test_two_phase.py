@@ -340,6 +340,7 @@ class Model:
         return (marker.origin, task.spec.body) if has_marker else None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 200), marks=pytest.mark.soak)])
 def test_two_phase_commit_is_equivalent_to_one_store(seeds: range) -> None:
     counts: Counter[object] = Counter()

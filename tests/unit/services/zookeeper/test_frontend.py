@@ -668,6 +668,7 @@ def test_reading_client_receives_reply_larger_than_unread_limit(
     run(work)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("run", [on_asyncio, on_uvloop])
 def test_client_is_closed_when_unread_events_exceed_the_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None], caplog: pytest.LogCaptureFixture
@@ -696,6 +697,7 @@ def test_client_is_closed_when_unread_events_exceed_the_limit(
     run(work)
 
 
+@pytest.mark.integration
 def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
     async def work() -> None:
         async with Cluster(max_output_buffer_bytes=400_000) as cluster:

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import struct
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -26,6 +27,9 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
+
+pytestmark = pytest.mark.integration
+
 
 PATHS = st.sampled_from([b"/", b"", b"/a", b"/a/b", b"a", b"//", b"/a/", b"/\xff", b"/a\0", b"/zookeeper", b"/c"])
 DATA = st.one_of(st.none(), st.binary(max_size=30))

@@ -223,6 +223,7 @@ async def check_read(node: int, path: bytes, *, is_read_only: bool = True) -> No
     assert code == 0 and data_of(record) == b"value"
 
 
+@pytest.mark.integration
 @each_protocol
 def test_learner_that_still_reaches_the_former_leader_serves_reads_until_the_quorum_returns(protocol: str) -> None:
     cluster = ZooKeeperCluster(spares=1, protocol=protocol)
@@ -245,6 +246,7 @@ def test_learner_that_still_reaches_the_former_leader_serves_reads_until_the_quo
     cluster.close()
 
 
+@pytest.mark.integration
 @each_protocol
 @pytest.mark.parametrize("outage", ["idle", "busy", "shutdown"])
 def test_node_that_restarts_alone_serves_the_entries_that_it_had_applied(protocol: str, outage: str) -> None:
@@ -266,6 +268,7 @@ def test_node_that_restarts_alone_serves_the_entries_that_it_had_applied(protoco
     cluster.close()
 
 
+@pytest.mark.integration
 @each_protocol
 def test_node_that_restarts_alone_does_not_serve_uncommitted_entries(protocol: str) -> None:
     cluster = ZooKeeperCluster(protocol=protocol)

@@ -122,6 +122,7 @@ def check_state(disk: Disk, before: dict[str, bytes]) -> str:
     return "empty"
 
 
+@pytest.mark.integration
 def test_crash_at_any_operation_leaves_old_corrupt_or_empty_state() -> None:
     disk = populate(CrashPointDisk())
     before = read_files(disk, "")

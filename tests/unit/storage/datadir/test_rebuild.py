@@ -137,6 +137,7 @@ def test_member_is_rebuilt_as_founder_of_new_cluster(kind: str, tmp_path: Path) 
         real.close()
 
 
+@pytest.mark.integration
 def test_backup_is_restored_as_founder_of_new_cluster(tmp_path: Path) -> None:
     source = SimulatedDisk()
     info = asyncio.run(write_snapshot(source, 0, 12))
@@ -235,6 +236,7 @@ def check_state(disk: SimulatedDisk, before: dict[str, bytes], groups: dict[int,
     return "new"
 
 
+@pytest.mark.integration
 def test_crash_at_any_operation_leaves_old_unfinished_or_new_state() -> None:
     disk = CrashPointDisk(power_losses=1)
     groups = populate(disk)
@@ -265,6 +267,7 @@ def test_crash_at_any_operation_leaves_old_unfinished_or_new_state() -> None:
     assert min(states.count("old"), states.count("unfinished")) > 50
 
 
+@pytest.mark.integration
 def test_segment_with_unsynced_removal_does_not_reappear_in_new_wal() -> None:
     disk = CrashPointDisk()
     groups = populate(disk)
@@ -283,6 +286,7 @@ def test_segment_with_unsynced_removal_does_not_reappear_in_new_wal() -> None:
         assert recover_groups(image) == expected_groups(groups)
 
 
+@pytest.mark.integration
 def test_rebuild_can_be_completed_after_disk_fills_at_any_point() -> None:
     disk = SimulatedDisk()
     groups = populate(disk)

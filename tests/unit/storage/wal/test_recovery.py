@@ -72,6 +72,7 @@ def active_sequence(disk: SimulatedDisk) -> int:
     return max(sequence for sequence in range(1, 50) if disk.exists(segment_path("log", sequence))) - 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("count", [1, 2, 5])
 @pytest.mark.parametrize("rest", ["zeros", "garbage"])
 def test_last_block_torn_at_any_byte_is_recovered(count: int, rest: str) -> None:
@@ -96,6 +97,7 @@ def test_last_block_torn_at_any_byte_is_recovered(count: int, rest: str) -> None
             assert (recovery.torn_tail.file, recovery.torn_tail.offset) == (path, last.offset)
 
 
+@pytest.mark.integration
 def test_torn_segment_rotation_is_truncated() -> None:
     count = next(n for n in range(1, 20) if active_sequence(build_wal(n)) == 2)
     disk = build_wal(count)
@@ -114,6 +116,7 @@ def test_torn_segment_rotation_is_truncated() -> None:
             assert recovery.torn_tail.file == path
 
 
+@pytest.mark.integration
 def test_every_bit_flip_is_classified_as_harmless_torn_or_corrupt() -> None:
     disk = build_wal(7)
     active = active_sequence(disk)
@@ -354,6 +357,7 @@ def test_inspection_reports_torn_tail() -> None:
 # --- Random crashes and corruption --------------------------------------------------------------
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(st.integers(0, 1 << 32), st.sampled_from([200, 500, 3000]))
 def test_synced_records_survive_crash(seed: int, segment_bytes: int) -> None:

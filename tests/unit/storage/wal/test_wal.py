@@ -235,6 +235,7 @@ def test_truncated_entries_pin_no_segments() -> None:
     assert recover_groups(after_kill(disk), segment_bytes=512) == {0: RecoveredState(None, CompactedThrough(4, 1))}
 
 
+@pytest.mark.integration
 @settings(deadline=None)
 @given(st.integers(0, 1 << 32), st.sampled_from([300, 700, 5000]))
 def test_random_records_are_recovered_as_model_predicts(seed: int, segment_bytes: int) -> None:

@@ -35,6 +35,7 @@ def duel(random: RandomSource, acceptors: int) -> Environment:
     return Environment(tuple(range(3, 3 + acceptors)), {1: 0, 2: 25}, SlowAccepts(), random)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("acceptors", [1, 3])
 def test_proposers_livelock_without_back_off(acceptors: int) -> None:
     env = duel(NoBackOff(), acceptors)

@@ -48,6 +48,7 @@ def test_truncated_and_foreign_files_are_rejected() -> None:
             open_database(foreign)
 
 
+@pytest.mark.integration
 def test_bit_flip_is_either_detected_or_harmless() -> None:
     """Corruption must never cause an unexpected exception or an infinite loop."""
     content = {b"key": make_entries(2000)}

@@ -71,6 +71,7 @@ changes = st.one_of(
 )
 
 
+@pytest.mark.integration
 @given(st.lists(changes, max_size=25), st.integers(0, 30))
 def test_export_and_import_preserve_visible_state(
     history: list[pb.PutRequest | bytes], compacted_versions: int

@@ -160,6 +160,7 @@ def test_keep_alive_for_unknown_lease_waits_for_read_index(frontends: ClusterHar
     assert granted.result().ID == 5
 
 
+@pytest.mark.integration
 def test_keep_alive_through_follower_renews_only_that_lease(frontends: ClusterHarness) -> None:
     for lease in (5, 6):
         grant(frontends, 2, lease=lease)
@@ -203,6 +204,7 @@ def test_leader_without_quorum_contact_confirms_no_keep_alives(frontends: Cluste
     assert [stream.next_response() for stream in streams] == [(5, 60)] * 2
 
 
+@pytest.mark.integration
 def test_keep_alive_after_proposed_expiry_waits_and_returns_zero_ttl(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
     frontends.run_on_loop(frontends.cluster.hold)
@@ -217,6 +219,7 @@ def test_keep_alive_after_proposed_expiry_waits_and_returns_zero_ttl(frontends: 
     assert [stream.next_response() for stream in streams] == [(5, 0)] * 2
 
 
+@pytest.mark.integration
 def test_lost_expiry_is_proposed_again(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
     frontends.run_on_loop(frontends.cluster.hold)
@@ -237,6 +240,7 @@ def test_process_pause_does_not_expire_leases(frontends: ClusterHarness) -> None
     assert leases(frontends) == [5]
 
 
+@pytest.mark.integration
 def test_new_leader_resets_lease_ttls_and_then_expires_them(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
     grant(frontends, 1_000, lease=6)
@@ -253,6 +257,7 @@ def test_new_leader_resets_lease_ttls_and_then_expires_them(frontends: ClusterHa
     ) == [0, 1, 0]
 
 
+@pytest.mark.integration
 def test_expiry_pending_during_leadership_transfer_has_no_effect(frontends: ClusterHarness) -> None:
     grant(frontends, 2, lease=5)
     frontends.run_on_loop(frontends.cluster.hold)
@@ -265,6 +270,7 @@ def test_expiry_pending_during_leadership_transfer_has_no_effect(frontends: Clus
     assert leases(frontends) == [5]
 
 
+@pytest.mark.integration
 def test_keep_alive_without_leader_eventually_fails() -> None:
     with running_frontends(1, lease_margin_ms=100) as frontends:
         frontends.run_on_loop(frontends.cluster.set_leader, None)

@@ -16,6 +16,7 @@ from quorate.services.etcd.lease.time_to_live import RETRY_INTERVAL_MS
 from quorate.services.etcd.service import create_service
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_time_to_live_of_a_missing_lease_is_answered_promptly(monkeypatch: pytest.MonkeyPatch, protocol: str) -> None:
     """The leader responds only after recent contact with a quorum, which a sleeping leader does not have."""

@@ -158,6 +158,7 @@ def wait_until_released(frontends: ClusterHarness, memory: MemoryBudget) -> None
     frontends.wait_for(lambda _: not memory.for_use(WATCHES).used_bytes, "the stream has released its memory")
 
 
+@pytest.mark.integration
 def test_slow_reader_holds_little_memory_and_sees_one_revision(frontends: ClusterHarness, memory: MemoryBudget) -> None:
     def pause(_: ClientStream) -> None:
         frontends.wait_for(lambda _: memory.for_use(BUFFERS).used_bytes > 0, "the stream is blocked")
@@ -170,11 +171,13 @@ def test_slow_reader_holds_little_memory_and_sees_one_revision(frontends: Cluste
     wait_until_released(frontends, memory)
 
 
+@pytest.mark.integration
 def test_cancellation_releases_the_stream(frontends: ClusterHarness, memory: MemoryBudget) -> None:
     read_with_pause(frontends, ClientStream.cancel)
     wait_until_released(frontends, memory)
 
 
+@pytest.mark.integration
 def test_compaction_ends_a_blocked_stream(frontends: ClusterHarness, memory: MemoryBudget) -> None:
     def pause(_: ClientStream) -> None:
         AuthClient(frontends).call_all(pb.PutRequest(key=b"a"), pb.CompactionRequest(revision=LARGE_KEY_COUNT + 2))
@@ -187,6 +190,7 @@ def test_compaction_ends_a_blocked_stream(frontends: ClusterHarness, memory: Mem
     assert f"grpc_server_started_total{{{labels}}} 1" in metrics
 
 
+@pytest.mark.integration
 def test_installing_a_snapshot_ends_the_stream(frontends: ClusterHarness) -> None:
     on_restored = frontends.cluster.nodes[0].frontend.on_restored
     assert read_with_pause(frontends, lambda _: frontends.run_on_loop(on_restored)) == EtcdError.TIMEOUT.message

@@ -108,6 +108,7 @@ def test_comparisons_alone_are_linearizable() -> None:
     assert not validation.is_serializable(pb.TxnRequest(compare=[pb.Compare(key=b"k", version=0)]))
 
 
+@pytest.mark.integration
 def test_manual_nested_txn_encoding_matches_protobuf() -> None:
     inner = pb.TxnRequest(success=[read()])
     outer = pb.TxnRequest(success=[pb.RequestOp(request_txn=inner)])

@@ -74,6 +74,7 @@ def test_nospace_alarm_is_raised_and_puts_fail_until_space_is_freed() -> None:
         frontends.call(PUT, put, pb.PutResponse)
 
 
+@pytest.mark.integration
 def test_corrupt_alarm_names_divergent_member() -> None:
     with running_frontends(size=3) as frontends:
         frontends.cluster.divergent_voters = [2]

@@ -252,6 +252,7 @@ def run_all_calls(client: RecordingClient) -> list[str]:
     return client.transcript
 
 
+@pytest.mark.integration
 @pytest.mark.processes
 def test_lock_and_election_responses_match_etcd(etcd: EtcdApiCluster, quorate: EtcdApiCluster) -> None:
     assert run_all_calls(RecordingClient(quorate)) == run_all_calls(RecordingClient(etcd))

@@ -28,6 +28,7 @@ def write_randomly(store: EtcdStore, rng: Random) -> None:
     apply(store, rng.choices(requests, [10, 10, 10, 1])[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_cached_page_equals_the_uncached_one(seed: int) -> None:
     """An explicit sort order gives the same result, but bypasses the cache."""

@@ -461,6 +461,7 @@ def test_version_before_is_none_if_previous_revision_is_compacted(store: EtcdSto
     assert store.version_before(third) == second
 
 
+@pytest.mark.integration
 def test_compaction_frees_all_obsolete_versions(store: EtcdStore) -> None:
     for _ in range(3):
         for number in range(3000):
@@ -480,6 +481,7 @@ def test_compaction_frees_all_obsolete_versions(store: EtcdStore) -> None:
     assert store.digest()
 
 
+@pytest.mark.integration
 def test_remaining_keys_are_readable_after_compacting_many_deletions(store: EtcdStore) -> None:
     """The key index shrinks during the compaction."""
     for number in range(30_000):

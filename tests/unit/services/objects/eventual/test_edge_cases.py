@@ -26,6 +26,7 @@ def connect_only(cluster: EventualCluster, isolated: int) -> None:
     cluster.sleep(5)
 
 
+@pytest.mark.integration
 def test_removal_spreads_with_its_dot_although_the_rows_are_equal() -> None:
     cluster = EventualCluster()
     cluster.write(0, "ann", "add", item="tea", replicas=Replicas.ALL)
@@ -49,6 +50,7 @@ def test_removal_spreads_with_its_dot_although_the_rows_are_equal() -> None:
     assert not any(cluster.table(node).early_removals for node in range(3))
 
 
+@pytest.mark.integration
 def test_session_token_covers_a_write_that_arrived_by_read_repair() -> None:
     cluster = EventualCluster()
     cluster.write(0, "ann", "add", item="tea", replicas=Replicas.ALL)

@@ -7,6 +7,7 @@ from itertools import pairwise
 from operator import xor
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ def assert_matches(tree: MerkleTree, model: dict[bytes, bytes], span: Span) -> N
     assert tree.summarize(span) == (reduce(xor, map(row_hash, expected, expected.values()), 0), len(expected))
 
 
+@pytest.mark.integration
 def test_tree_and_its_copies_match_a_dictionary() -> None:
     random, tree = Random(1), MerkleTree()
     model: dict[bytes, bytes] = {}

@@ -25,6 +25,7 @@ def listed_keys(cluster: EventualCluster, node: int) -> tuple[str, ...]:
     return cluster.run(node, cluster.frontend(node).eventual.list("cart", "", 100, EventualOptions())).keys
 
 
+@pytest.mark.integration
 def test_wiped_node_writes_before_it_is_repaired() -> None:
     """https://github.com/basho/riak_kv/issues/679: the node counted from 1 again, so its new write looked obsolete."""
     cluster = EventualCluster()
@@ -45,6 +46,7 @@ def test_wiped_node_writes_before_it_is_repaired() -> None:
     assert cluster.read(1, "ann") == {"items": ["jam", "tea"], "views": 2}
 
 
+@pytest.mark.integration
 def test_replicas_converge_after_a_node_starts_from_an_old_copy_of_its_disk() -> None:
     """https://github.com/basho/riak_kv/pull/814: two values had the same dot.
 
@@ -66,6 +68,7 @@ def test_replicas_converge_after_a_node_starts_from_an_old_copy_of_its_disk() ->
     cluster.converge()
 
 
+@pytest.mark.integration
 def test_old_deletion_arrives_after_the_key_was_created_again() -> None:
     """https://github.com/basho/riak_kv/pull/1094: a tombstone on a node that had been offline erased the new value."""
     cluster = EventualCluster()
@@ -81,6 +84,7 @@ def test_old_deletion_arrives_after_the_key_was_created_again() -> None:
     assert cluster.read(2, "ann") == {"items": ["tea"], "views": 1}
 
 
+@pytest.mark.integration
 def test_former_replica_restarts_with_a_unique_write_and_deleted_objects() -> None:
     """https://github.com/basho/riak_core/issues/154 and https://github.com/basho/riak_kv/issues/847.
 
@@ -145,6 +149,7 @@ def test_anti_entropy_stops_when_equal_states_were_built_in_different_orders() -
     assert not pulls
 
 
+@pytest.mark.integration
 def test_repair_is_interrupted_after_some_of_the_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     """https://github.com/derekkraan/delta_crdt_ex/issues/65: a partial diff had the full context, and deleted keys."""
     monkeypatch.setattr(pull, "MAX_KEYS_PER_FETCH", 1)

@@ -26,6 +26,7 @@ def replicas_of(cluster: EventualCluster, key: str) -> set[int]:
     return {*hosted.replicas(hosted.shard_map().owner(key_slot(key)))}
 
 
+@pytest.mark.integration
 def test_new_replicas_count_only_once_they_hold_the_data() -> None:
     cluster = EventualCluster(6)
     cluster.reshard(1, 3)
@@ -56,6 +57,7 @@ def test_new_replicas_count_only_once_they_hold_the_data() -> None:
     assert [shard["stats"]["objects"] for shard in shards] == counts
 
 
+@pytest.mark.integration
 def test_quorum_write_survives_a_reduction_of_the_replicas() -> None:
     cluster = EventualCluster(5)
     with pytest.MonkeyPatch.context() as patch:
@@ -73,6 +75,7 @@ def test_quorum_write_survives_a_reduction_of_the_replicas() -> None:
         assert cluster.read(0, "ann", replicas=Replicas.QUORUM)["items"] == ["tea"]
 
 
+@pytest.mark.integration
 def test_member_that_has_never_started_is_not_a_replica() -> None:
     cluster = EventualCluster()
     change = Add(0, 3, "10.0.0.4:3181", replaces=2)
@@ -97,6 +100,7 @@ def test_request_that_one_replica_refuses_runs_on_another(monkeypatch: pytest.Mo
     assert [cluster.read(healthy, key)["views"] for key in KEYS[:3]] == [4, 4, 4]
 
 
+@pytest.mark.integration
 def test_removed_node_refuses_requests_after_a_restart_in_isolation() -> None:
     cluster = EventualCluster()
     cluster.nodes.kill(2)
@@ -113,6 +117,7 @@ def test_removed_node_refuses_requests_after_a_restart_in_isolation() -> None:
     assert not readyz_eventual(cluster.nodes.nodes[2].status())[0]
 
 
+@pytest.mark.integration
 def test_report_of_a_recovery_counts_only_while_the_cluster_has_no_leader() -> None:
     cluster = EventualCluster()
     admission = cluster.nodes.nodes[0]._admission

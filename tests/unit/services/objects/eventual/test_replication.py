@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorate.objects.protocol.slot_contexts import SEALED
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
@@ -15,6 +17,7 @@ def code_of(result: EventualResult) -> str | None:
     return None if result.problem is None else result.problem.code
 
 
+@pytest.mark.integration
 def test_both_sides_of_a_partition_accept_writes_and_merge() -> None:
     cluster = EventualCluster()
     cluster.write(0, "ann", "add", item="tea", replicas=Replicas.ALL)
@@ -51,6 +54,7 @@ def test_deletion_keeps_concurrent_increments_and_finally_leaves_no_rows() -> No
     cluster.wait_until(lambda: not any([*cluster.table(node).rows()] for node in range(3)))
 
 
+@pytest.mark.integration
 def test_quorum_read_sees_a_quorum_write_and_an_unreachable_quorum_executes_nothing() -> None:
     cluster = EventualCluster()
     cluster.isolate(2)
@@ -65,6 +69,7 @@ def test_quorum_read_sees_a_quorum_write_and_an_unreachable_quorum_executes_noth
     assert cluster.read(2, "ann", replicas=Replicas.QUORUM) == {"items": ["tea"], "views": 0}
 
 
+@pytest.mark.integration
 def test_session_waits_for_its_writes_and_reports_their_loss() -> None:
     cluster = EventualCluster()
     cluster.isolate(0)
@@ -93,6 +98,7 @@ def test_permanent_gap_does_not_block_new_sessions() -> None:
     assert cluster.read(2, "bob", token=cluster.write(1, "bob", "view").observed) == {"items": ["tea"], "views": 1}
 
 
+@pytest.mark.integration
 def test_object_that_is_oversized_after_a_merge_can_be_read_and_shrunk() -> None:
     cluster, size = EventualCluster(), 400_000
     cluster.isolate(0)
@@ -119,6 +125,7 @@ def test_quota_refuses_growth_but_not_merges_or_deletions() -> None:
     cluster.write(2, "eve", "view")
 
 
+@pytest.mark.integration
 def test_objects_follow_their_slots_away_and_back() -> None:
     cluster, keys = EventualCluster(5), [f"k{number}" for number in range(20)]
 
@@ -158,6 +165,7 @@ def test_objects_follow_their_slots_away_and_back() -> None:
     assert cluster.table(0).contexts.at(key_slot("k0")).prefix_of(changed[0]) == SEALED
 
 
+@pytest.mark.integration
 def test_anti_entropy_transfers_only_the_differences() -> None:
     cluster = EventualCluster()
     for number in range(400):
@@ -174,6 +182,7 @@ def test_anti_entropy_transfers_only_the_differences() -> None:
     assert sum(cluster.frontend(node).stats()["eventual_sync_bytes"] for node in range(3)) - before < 10_000
 
 
+@pytest.mark.integration
 def test_corrupt_last_wal_block_does_not_make_a_node_reuse_its_dots() -> None:
     cluster = EventualCluster()
     cluster.write(0, "ann", "add", item="tea")

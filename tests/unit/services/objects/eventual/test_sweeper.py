@@ -14,6 +14,9 @@ from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.execution.result import await_result
 from tests.support.eventual_cluster import EventualCluster, fail_pull
 
+pytestmark = pytest.mark.integration
+
+
 ANN = ObjectName("cart", "ann")
 
 

@@ -11,6 +11,8 @@ from quorate.objects.worker.executor import UserCodeExecutor
 from quorate.services.objects.execution.call_queues import INITIAL_BATCH_SIZE
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
 
+pytestmark = pytest.mark.integration
+
 
 def test_backlog_of_due_tasks_does_not_starve_calls() -> None:
     cluster = Cluster()

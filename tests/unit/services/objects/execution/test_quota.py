@@ -15,6 +15,9 @@ from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
 from tests.support.objects_cluster import APPLES, PEARS, Cluster, sharded_cluster
 
+pytestmark = pytest.mark.integration
+
+
 LARGE = ObjectName("cell", "large")
 
 
@@ -128,7 +131,7 @@ def test_results_are_evicted_early_and_then_stop_counting() -> None:
 
 @pytest.mark.parametrize("is_opaque", [True, False])
 def test_results_that_cannot_be_evicted_do_not_fill_the_quota(is_opaque: bool) -> None:
-    cluster = Cluster(quota_bytes=10_000)
+    cluster = Cluster(quota_bytes=10_000, node_count=1)
     prefix = "opaque" if is_opaque else cluster.time_ms() + 3_600_000
     problems = [cluster.add(0, APPLES, 1, f"{prefix}-{number:08}").problem for number in range(60)]
     assert problems[0] is None and problems[-1] is not None

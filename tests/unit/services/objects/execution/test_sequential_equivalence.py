@@ -204,6 +204,7 @@ async def read_final(frontend: ObjectsRouter, store: ObjectsStore, key: str) -> 
     return seen, {body["step"]["id"] for body in bodies}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 20))])
 def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> None:
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)

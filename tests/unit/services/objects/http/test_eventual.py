@@ -222,6 +222,7 @@ def test_list_reports_a_lost_session(healthy: Site) -> None:
     assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
 
 
+@pytest.mark.integration
 def test_isolated_node_serves_only_what_it_can_guarantee() -> None:
     site = Site()
     site.isolate(0)
@@ -255,6 +256,7 @@ def test_blocking_client_works_with_the_test_server() -> None:
         quorate.Objects(eventual_consistency="strong")  # type: ignore[arg-type]
 
 
+@pytest.mark.integration
 def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
     site = Site()
     site.isolate(0)
@@ -279,6 +281,7 @@ def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
         site.run(client.get(Cart, "unrelated", consistency="session"))
 
 
+@pytest.mark.integration
 def test_client_sends_no_write_to_a_node_that_has_stopped_responding() -> None:
     site = Site()
     idle, busy, new = (quorate.AsyncObjects([*site.urls.values()]) for _ in range(3))

@@ -222,6 +222,7 @@ def test_object_listing_is_paginated(raw_client: RawHttpClient, client: quorate.
         client.get(Note, "c")
 
 
+@pytest.mark.integration
 def test_page_of_large_objects_ends_early(raw_client: RawHttpClient, client: quorate.Objects) -> None:
     keys = [f"large{number}" for number in range(7)]
     for key in keys:

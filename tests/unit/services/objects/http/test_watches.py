@@ -133,6 +133,7 @@ def test_class_that_cannot_be_watched_is_refused(shop: quorate.Objects, cls: Any
         next(shop.watch(cls, "a"))
 
 
+@pytest.mark.integration
 def test_watcher_that_never_reads_gets_an_error(
     server: quorate.Server, shop: quorate.Objects, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from quorate.services.objects.transactions.resolution import Resolver
 from tests.support.objects.resharding import CELLS, MOVING, STAYING, counts, new_cluster, stores, submit
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,7 +78,7 @@ def test_successor_of_a_failed_source_does_not_scan_the_shard_while_slots_are_fr
     assert all(replica.store.objects.observer is None and replica.is_idle() for replica in cluster.replicas(0).values())
 
 
-@pytest.mark.parametrize("victims", ["target", pytest.param("all", marks=pytest.mark.integration)])
+@pytest.mark.parametrize("victims", ["target", "all"])
 def test_crash_between_two_parts_leaves_no_slot_without_an_owner_and_no_hidden_row(victims: str) -> None:
     """See redis/redis#3122 and redis/redis#4627."""
     cluster = filled(new_cluster())
@@ -111,7 +113,6 @@ def test_follower_never_reports_a_moving_object_as_missing() -> None:
     assert set(values) == {b"1"}
 
 
-@pytest.mark.integration
 def test_isolated_leader_of_a_merged_shard_serves_no_stale_read_and_deletes_its_replica() -> None:
     """See tikv/tikv#8034 and tikv/tikv#15919."""
     cluster = filled(sharded_cluster(3, 2))

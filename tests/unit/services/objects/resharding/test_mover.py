@@ -39,6 +39,7 @@ def source_stat(cluster: Cluster, name: str) -> int:
     return max(replica.stats()[name] for replica in cluster.replicas(0).values())
 
 
+@pytest.mark.integration
 def test_empty_cluster_moves_each_range_in_one_batch() -> None:
     cluster = sharded_cluster(3, 4)
     assert cluster.frontend(0).locator.map.version == 1 + 3
@@ -46,6 +47,7 @@ def test_empty_cluster_moves_each_range_in_one_batch() -> None:
     assert all(shard.is_idle() for router in cluster.routers().values() for shard in router.shards.values())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_opaque", [False, True])
 def test_new_owner_does_not_repeat_a_request_whose_response_was_lost(is_opaque: bool) -> None:
     cluster = new_cluster()
@@ -63,6 +65,7 @@ def test_new_owner_does_not_repeat_a_request_whose_response_was_lost(is_opaque: 
         assert [len(store.results) for store in stores(cluster)] == [0, 2][-shard_count:]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 4))])
 def test_growing_and_shrinking_under_load_with_failing_leaders(seed: int) -> None:
@@ -117,6 +120,7 @@ def test_growing_and_shrinking_under_load_with_failing_leaders(seed: int) -> Non
     assert counts(cluster, CELLS) == [*expected.values()]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_batches")
 def test_slot_that_is_larger_than_a_batch_moves_in_parts() -> None:
     cluster = new_cluster()
@@ -143,6 +147,7 @@ def test_move_waits_for_a_prepared_transaction() -> None:
     assert (source_stat(cluster, "moves_delayed_by_locks"), source_stat(cluster, "move_obstacle")) == (1, 0)
 
 
+@pytest.mark.integration
 def test_slots_stay_available_while_they_would_exceed_the_quota_of_the_target() -> None:
     cluster = sharded_cluster(3, 2, quota_bytes=10_000)
     for cell in (STAYING[0], MOVING[0]):
@@ -181,6 +186,7 @@ def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstac
     assert counts(cluster, MOVING[:1]) == [1]
 
 
+@pytest.mark.integration
 def test_results_and_tasks_of_an_unsharded_store_are_resharded() -> None:
     cluster = new_cluster()
     ids = {cell: f"{cluster.time_ms() if n % 2 else 'key'}-request-{n}" for n, cell in enumerate(CELLS[:12])}

@@ -251,6 +251,7 @@ def slots_with_rows(store: ObjectsStore) -> set[int]:
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", [0, *soak(*range(1, 12))])
 def test_interrupted_moves_match_one_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "PART_BYTES", 3_000)

@@ -37,6 +37,9 @@ from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.transactions.resolution import Resolver
 from tests.support.objects_cluster import Cluster
 
+pytestmark = pytest.mark.integration
+
+
 T = TypeVar("T")
 NODES = range(5)
 CELLS = [ObjectName("cell", f"{number:02}") for number in range(40)]

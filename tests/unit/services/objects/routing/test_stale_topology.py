@@ -9,7 +9,6 @@ import pytest
 from quorate.consensus.api.replica import Role
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.ownership import SlotState
-from tests.support.marks import integration
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
 
 CELLS = [ObjectName("cell", f"{number:02}") for number in range(8)]
@@ -33,7 +32,8 @@ def assert_serves_all_cells(cluster: Cluster, node: int) -> None:
     assert [cluster.add(node, cell, 1).value for cell in CELLS] == [b"2"] * len(CELLS)
 
 
-@pytest.mark.parametrize(("before", "after"), [*integration((1, 2), (2, 3)), (3, 1)])
+@pytest.mark.integration
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3), (3, 1)])
 def test_node_that_missed_a_reshard_learns_the_map_from_its_peers(
     before: int, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -57,6 +57,7 @@ def test_node_that_missed_a_reshard_learns_the_map_from_its_peers(
     assert_serves_all_cells(cluster, stale)
 
 
+@pytest.mark.integration
 def test_node_finds_a_shard_whose_replicas_have_all_moved(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = sharded_cluster(3, 1, 1)
     cluster.wait_until(lambda: len(cluster.replicas(0)) == 1)
@@ -73,6 +74,7 @@ def test_node_finds_a_shard_whose_replicas_have_all_moved(monkeypatch: pytest.Mo
     assert_serves_all_cells(cluster, stale)
 
 
+@pytest.mark.integration
 def test_enable_outbound_reaches_a_shard_that_is_created_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = sharded_cluster(3, 2)
     for shard in (0, 1):

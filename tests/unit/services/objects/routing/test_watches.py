@@ -24,6 +24,8 @@ from quorate.services.objects.store.recent_writes import MAX_RECENT_WRITES, Rece
 from quorate.services.settings import ClientLimits
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster, roll
 
+pytestmark = pytest.mark.integration
+
 
 class WatchedCluster(Cluster):
     """Simulated nodes with HTTP listeners that have room for 15 watches each, and two client machines."""

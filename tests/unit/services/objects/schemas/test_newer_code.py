@@ -16,6 +16,9 @@ from quorate.services.api import FrontendConfig
 from quorate.services.objects.http.listener import HttpListener
 from tests.support.objects_cluster import SynchronizedCluster
 
+pytestmark = pytest.mark.integration
+
+
 OLD = """
 import asyncio, quorate
 from quorate import crdt
@@ -109,7 +112,7 @@ class Shop(SynchronizedCluster):
         return page
 
 
-@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.integration)], ids=["unsharded", "sharded"])
+@pytest.fixture(params=[1, 3], ids=["unsharded", "sharded"])
 def shop(request: pytest.FixtureRequest) -> Shop:
     shop = Shop(request.param)
     for key in "abc":

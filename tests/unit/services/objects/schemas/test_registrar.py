@@ -72,7 +72,22 @@ class Deployment(Cluster):
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         for node in range(node_count):
             self.boot(node)
-        self.sleep(3)
+        self.wait_for_acceptance(*self.sources)
+
+    def wait_for_acceptance(self, *nodes: int) -> None:
+        """Wait up to 3 s until the code of these nodes is accepted. A refusal may be temporary, so the wait goes on."""
+        deadline_s = self.simulation.now_s + 3
+        self.wait_until(
+            lambda: (
+                self.simulation.now_s >= deadline_s
+                or all(self.nodes.is_serving(node) and self.status(node).number for node in nodes)
+            )
+        )
+        self.sleep(0.3)  # The other nodes learn the result.
+
+    def wait_for_schema(self, node: int, number: int) -> None:
+        self.wait_until(lambda: self.status(node).number == number)
+        self.sleep(0.1)  # If the test ended before the resulting tasks start, Python would warn about their coroutines.
 
     def restart(self, source: str, *nodes: int) -> None:
         for node in nodes:
@@ -85,7 +100,7 @@ class Deployment(Cluster):
         """Restart the nodes one at a time, and return the number of each one's schema, or None if it is refused."""
         for node in nodes:
             self.restart(source, node)
-            self.sleep(3)
+            self.wait_for_acceptance(node)
             assert not self.status(node).is_pending
         return [self.status(node).number for node in nodes]
 
@@ -118,6 +133,7 @@ def test_schemas_are_numbered_and_the_cluster_knows_who_runs_them() -> None:
     assert not old.newer_nodes() and old.is_known("stock", "annotate") and not old.is_known("stock", "other")
 
 
+@pytest.mark.integration
 def test_check_rejects_a_malformed_schema() -> None:
     cluster = Deployment()
     schema = json.loads(load(FIRST).catalogue.schema)
@@ -127,6 +143,7 @@ def test_check_rejects_a_malformed_schema() -> None:
             cluster.run(0, cluster.frontend(0).check_schema(text))
 
 
+@pytest.mark.integration
 def test_refused_node_fails_readiness_and_keeps_voting() -> None:
     cluster = Deployment()
     cluster.call(0, "add")
@@ -140,6 +157,7 @@ def test_refused_node_fails_readiness_and_keeps_voting() -> None:
     assert readyz(cluster.nodes.nodes[2].status())[0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("addition", ["    {}: int = 0", "    def {}(self) -> None: ..."], ids=["fields", "methods"])
 def test_only_one_of_two_concurrent_rollouts_is_accepted(addition: str) -> None:
     cluster = Deployment()
@@ -151,6 +169,7 @@ def test_only_one_of_two_concurrent_rollouts_is_accepted(addition: str) -> None:
     assert cluster.nodes.nodes[0].members.execute(stale).problem is not None
 
 
+@pytest.mark.integration
 def test_registered_schema_starts_without_a_quorum_and_a_new_one_waits() -> None:
     cluster = Deployment()
     cluster.deploy(WITH_NOTE, 2)
@@ -162,9 +181,10 @@ def test_registered_schema_starts_without_a_quorum_and_a_new_one_waits() -> None
     cluster.sleep(5)
     assert cluster.status(0).is_pending and cluster.frontend(0).catalogue is None
     cluster.boot(1)
-    cluster.wait_until(lambda: cluster.status(0).number == 3)
+    cluster.wait_for_schema(0, 3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shard_count", [1, 4])
 def test_rollback_is_accepted_until_data_needs_the_newer_schema(shard_count: int) -> None:
     cluster = Deployment()
@@ -182,6 +202,7 @@ def test_rollback_is_accepted_until_data_needs_the_newer_schema(shard_count: int
     cluster.call(1, "annotate", "plums")
 
 
+@pytest.mark.integration
 def test_rollback_without_conflicts_can_read_the_tasks_of_the_newer_schema() -> None:
     first = FIRST.replace("add(self)", "add(self, weight: float = 1)")
     cluster = Deployment(source=first)
@@ -194,6 +215,7 @@ def test_rollback_without_conflicts_can_read_the_tasks_of_the_newer_schema() -> 
     assert (cluster.status(0).number or 0) >= task.spec.schema, "a worker does not read the tasks of a later schema"
 
 
+@pytest.mark.integration
 def test_schema_is_retired_once_it_has_no_data_and_no_member() -> None:
     cluster = Deployment(4)
     cluster.call(0, "add")
@@ -209,11 +231,12 @@ def test_schema_is_retired_once_it_has_no_data_and_no_member() -> None:
         assert (await frontend.submit(Remove(0, 3))).problem is None
 
     cluster.run(1, remove())
-    cluster.wait_until(lambda: cluster.status(0).number == 3)
+    cluster.wait_for_schema(0, 3)
     assert cluster.status(0).registered[0].retired == ("stock",)
     assert cluster.call(0, "add") == 3
 
 
+@pytest.mark.integration
 def test_migration_cannot_be_dropped_while_an_old_object_remains() -> None:
     cluster = Deployment()
     cluster.call(0, "add")
@@ -221,9 +244,10 @@ def test_migration_cannot_be_dropped_while_an_old_object_remains() -> None:
     assert cluster.deploy(WITHOUT_UPGRADE, 0) == [None]
     assert not cluster.registry().retired
     cluster.call(1, "add")
-    cluster.wait_until(lambda: cluster.status(0).number == 3)
+    cluster.wait_for_schema(0, 3)
 
 
+@pytest.mark.integration
 def test_changed_parameters_are_refused_until_the_pending_task_is_gone() -> None:
     cluster = Deployment()
     cluster.call(0, "add_later")
@@ -231,9 +255,10 @@ def test_changed_parameters_are_refused_until_the_pending_task_is_gone() -> None
     assert "Stock.add" in (cluster.status(0).refusal or "")
     [task_id] = cluster.shard(1).store.tasks.rows.keys(b"", None, 2)
     assert cluster.run(1, cluster.frontend(1).change_task("cancel", task_id.decode(), 5)) is None
-    cluster.wait_until(lambda: cluster.status(0).number == 2)
+    cluster.wait_for_schema(0, 2)
 
 
+@pytest.mark.integration
 def test_incompatible_code_is_accepted_if_all_nodes_restart_and_there_is_no_data() -> None:
     cluster = Deployment()
     assert not cluster.check(RENAMED).compatible
@@ -246,6 +271,7 @@ def test_incompatible_code_is_accepted_if_all_nodes_restart_and_there_is_no_data
     assert all(cluster.status(node).is_refusal_final for node in range(3))
 
 
+@pytest.mark.integration
 def test_write_between_the_scans_refuses_the_rollback() -> None:
     cluster = Deployment()
     cluster.deploy(WITH_NOTE, 0, 1, 2)
@@ -271,6 +297,7 @@ def test_write_between_the_scans_refuses_the_rollback() -> None:
     cluster.call(1, "annotate", "pears")
 
 
+@pytest.mark.integration
 def test_fence_is_lifted_if_the_node_dies_during_a_retirement() -> None:
     cluster = Deployment()
     cluster.deploy(WITH_NOTE, 0, 1, 2)
@@ -282,6 +309,7 @@ def test_fence_is_lifted_if_the_node_dies_during_a_retirement() -> None:
     assert cluster.registry(1).retirement is None and not cluster.registry(1).retired
 
 
+@pytest.mark.integration
 def test_schemas_survive_recovery() -> None:
     cluster = Deployment()
     cluster.call(0, "add")
@@ -296,6 +324,7 @@ def test_schemas_survive_recovery() -> None:
     assert not recovered.members
 
 
+@pytest.mark.integration
 def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migration() -> None:
     without_upgrade = FIRST.replace("Object", "Object, version=2")
     migrated = without_upgrade + "    @classmethod\n    def upgrade(cls, state, version): state['items'] *= 100\n"
@@ -331,6 +360,7 @@ def test_shard_recovery_that_brings_back_a_retired_version_requires_its_migratio
     assert not cluster.registry(node).unconfirmed
 
 
+@pytest.mark.integration
 def test_fence_rejects_commits_and_survives_snapshots_and_slot_moves() -> None:
     cluster = Deployment()
     cluster.call(0, "add")

@@ -10,6 +10,9 @@ import pytest
 
 import quorate
 
+pytestmark = pytest.mark.integration
+
+
 STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n    def add(self) -> None: self.items += 1\n"
 
 

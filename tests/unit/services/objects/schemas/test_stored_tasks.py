@@ -47,6 +47,7 @@ def serve(data: Path, source: str) -> Iterator[tuple[quorate.Objects, Any]]:
         yield shop, order
 
 
+@pytest.mark.integration
 def test_dead_letters_refuse_a_renamed_field_and_keep_their_defaults(tmp_path: Path) -> None:
     with serve(tmp_path, FIRST) as (shop, order):
         shop.call(order.cancel, "a")

@@ -6,9 +6,12 @@ import asyncio
 import json
 from random import Random
 
+import pytest
+
 from tests.unit.services.objects.transactions.bank import Bank
 
 
+@pytest.mark.integration
 def test_concurrent_transfers_share_log_entries() -> None:
     bank, random = Bank(shard_count=9, replica_count=3), Random(0)
     pairs = [[bank.key(shard) for shard in random.sample(bank.shard_ids, 2)] for _ in range(128)]

@@ -20,6 +20,7 @@ from quorate.services.objects.transactions.executor import TransactionExecutor
 from tests.unit.services.objects.transactions.bank import Bank, transfer
 
 
+@pytest.mark.integration
 def test_key_is_unchanged_and_has_one_primary_in_python_batches_and_http(monkeypatch: pytest.MonkeyPatch) -> None:
     bank, host = Bank(), node_host(0)
     source, to, tagged = bank.key(0), bank.key(1), f"{{{bank.key(1)}}}é"

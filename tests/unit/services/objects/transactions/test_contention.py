@@ -12,8 +12,10 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.transactions.resolution import Resolver
 from tests.unit.services.objects.transactions.bank import Bank, Gate
 
+pytestmark = pytest.mark.integration
 
-@pytest.mark.parametrize("do_exist", [pytest.param(True, marks=pytest.mark.integration), False])
+
+@pytest.mark.parametrize("do_exist", [True, False])
 def test_many_clients_transfer_between_few_accounts(do_exist: bool) -> None:
     bank, rng = Bank(), random.Random(0)
     keys = [bank.account(number % 3, 0) if do_exist else bank.key(number % 3) for number in range(10)]

@@ -12,6 +12,9 @@ from quorate.services.objects.shard import ShardFrontend
 from quorate.services.objects.transactions.executor import TransactionExecutor
 from tests.unit.services.objects.transactions.bank import Bank, Gate
 
+pytestmark = pytest.mark.integration
+
+
 STEPS: dict[str, Callable[[ShardFrontend, ShardFrontend], object]] = {
     "reading": lambda primary, _: primary.context.client.pending_count(),
     "preparing": lambda primary, _: primary.resolver._running,
@@ -21,7 +24,7 @@ STEPS: dict[str, Callable[[ShardFrontend, ShardFrontend], object]] = {
 }
 
 
-@pytest.mark.parametrize("replica_count", [1, pytest.param(3, marks=pytest.mark.integration)])
+@pytest.mark.parametrize("replica_count", [1, 3])
 @pytest.mark.parametrize("victim", [0, 1], ids=["coordinator", "participant"])
 def test_transaction_takes_effect_once_whenever_a_leader_dies(victim: int, replica_count: int) -> None:
     """A shard with one replica recovers from its log, and one with three elects another leader."""
@@ -54,7 +57,6 @@ def test_participants_abort_by_themselves_if_nobody_retries() -> None:
     assert bank.counts(*keys) == [10, 10] and participant.stats()["recovered_transactions"] == 1
 
 
-@pytest.mark.integration
 def test_timeout_at_any_moment_leaks_nothing_and_is_reported_truthfully() -> None:
     bank = Bank(replica_count=3)
     keys, outcomes = [bank.account(shard) for shard in bank.shard_ids], set[str]()
@@ -112,7 +114,6 @@ def test_unreachable_shard_is_named_and_does_not_hold_up_the_objects_of_others()
     assert bank.counts(hot, lost) == [15, 11]
 
 
-@pytest.mark.integration
 def test_decision_outlasts_a_long_outage_of_its_participant_and_aborts_are_given_up() -> None:
     bank = Bank()
     keys, node, primary = [bank.account(1), bank.account(1)], bank.leader_of(1), bank.leading(0)
@@ -146,7 +147,6 @@ def test_transactions_that_start_before_the_first_reshard_finish_after_it(monkey
     bank.settle()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_deletion", [False, True])
 def test_requests_succeed_while_the_first_reshard_removes_the_replica_of_their_node(is_deletion: bool) -> None:
     bank = Bank(shard_count=1)

@@ -29,6 +29,7 @@ def hold_resolution(monkeypatch: pytest.MonkeyPatch) -> Gate:
     return Gate(monkeypatch, Resolver, "_resolve")
 
 
+@pytest.mark.integration
 def test_transfers_over_two_to_five_shards_leave_nothing_that_keeps_a_shard_awake() -> None:
     bank = Bank(shard_count=5)
     keys = [bank.account(shard) for shard in bank.shard_ids]
@@ -41,6 +42,7 @@ def test_transfers_over_two_to_five_shards_leave_nothing_that_keeps_a_shard_awak
     bank.wait_until(lambda: not any(node._quiescence.awake for node in bank.nodes.nodes.values()), 10)
 
 
+@pytest.mark.integration
 def test_participant_does_not_serve_the_old_value_after_the_primary_has_committed(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,6 +75,7 @@ def test_retry_that_would_touch_other_shards_gets_the_first_result(bank: Bank) -
     assert bank.counts(pointer, *keys) == [1, 1, 0]
 
 
+@pytest.mark.integration
 def test_error_that_was_raised_on_states_from_two_moments_is_not_returned(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +94,7 @@ def test_error_that_was_raised_on_states_from_two_moments_is_not_returned(
     assert [bank.leading(shard).group.session_token() for shard in bank.shard_ids] == indexes, "a read was logged"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shards", [(1, 2), (0, 2), (1, 0)])
 @pytest.mark.parametrize("is_second_missing", [False, True])
 def test_object_that_is_missing_twice_may_have_existed_in_between(
@@ -118,6 +122,7 @@ def test_object_that_is_missing_twice_may_have_existed_in_between(
     bank.settle()
 
 
+@pytest.mark.integration
 def test_speculative_read_is_confirmed_before_the_reads_of_other_shards(bank: Bank) -> None:
     """The write that was read may commit only after the other object has changed."""
     target, primary = ObjectName("cell", bank.account(1)), bank.leading(0)
@@ -134,6 +139,7 @@ def test_speculative_read_is_confirmed_before_the_reads_of_other_shards(bank: Ba
         bank.run(node, coordinator.confirm_reads({b"key": b"commit"}, {object_key(target): row[0]}, confirm_local))
 
 
+@pytest.mark.integration
 def test_session_read_on_a_lagging_participant_sees_the_transaction_even_if_its_result_was_cached() -> None:
     bank = Bank(shard_count=2, replica_count=3)
     key, request_id, leader = bank.account(1), bank.request_id(0), bank.leader_of(1)
@@ -151,6 +157,7 @@ def test_session_read_on_a_lagging_participant_sees_the_transaction_even_if_its_
     assert [*map(bank.value, reads)] == [11, 11]
 
 
+@pytest.mark.integration
 def test_generated_key_is_in_the_primary_slot(bank: Bank) -> None:
     request_id = bank.request_id(2)
     key = bank.value(bank.start("create", request_id, node=0, payer=bank.key(1)))
@@ -159,6 +166,7 @@ def test_generated_key_is_in_the_primary_slot(bank: Bank) -> None:
     assert bank.counts(key) == [1]
 
 
+@pytest.mark.integration
 def test_full_participant_is_named_and_nothing_is_written() -> None:
     bank = Bank(quota_bytes=2_000)
     keys = [bank.account(shard) for shard in bank.shard_ids]

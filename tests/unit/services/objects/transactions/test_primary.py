@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.slots import MAX_PARSED_VALUES, key_slot
@@ -13,6 +15,8 @@ from quorate.services.objects.store.commands import request_fingerprint
 from quorate.services.objects.store.store import MAX_STATE_BYTES
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS
 from tests.unit.services.objects.transactions.bank import Bank
+
+pytestmark = pytest.mark.integration
 
 
 def start_transfer(bank: Bank, request_id: str, **arguments: str) -> asyncio.Future[RequestResult]:

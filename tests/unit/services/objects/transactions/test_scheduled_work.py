@@ -7,6 +7,8 @@ import pytest
 from quorate.objects.protocol.messages import ObjectName
 from tests.unit.services.objects.transactions.bank import Bank
 
+pytestmark = pytest.mark.integration
+
 
 def test_named_task_is_replaced_and_cancelled_from_any_primary_and_by_deleting_its_object() -> None:
     bank = Bank()
@@ -25,9 +27,7 @@ def test_named_task_is_replaced_and_cancelled_from_any_primary_and_by_deleting_i
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["task", "object"])
-@pytest.mark.parametrize(
-    "shards", [(1,), pytest.param((1, 2), marks=pytest.mark.integration)], ids=["call", "transaction"]
-)
+@pytest.mark.parametrize("shards", [(1,), (1, 2)], ids=["call", "transaction"])
 def test_task_takes_effect_once_whenever_a_shard_crashes(shards: tuple[int, ...], victim: int) -> None:
     bank = Bank()
     keys = [bank.account(shard) for shard in shards]

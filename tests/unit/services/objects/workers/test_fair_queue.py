@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import count
 
+import pytest
+
 from quorate.objects.protocol.messages import Call, CallBatch, ObjectName, RunTransaction
 from quorate.services.objects.workers.fair_queue import MAX_BACKLOG_S, MAX_METHODS, FairQueue
 
@@ -20,6 +22,7 @@ def record_duration(queue: FairQueue, method: str, duration_s: float) -> None:
     queue.complete(work.work_id, duration_s)
 
 
+@pytest.mark.integration
 def test_backlog_of_a_worker_process_is_bounded() -> None:
     queue = FairQueue()
     new = [make_batch("add") for _ in range(3)]

@@ -262,6 +262,7 @@ def test_unknown_command_in_the_allow_list_is_a_configuration_error() -> None:
     assert (key, value) == ("zookeeper.four_letter_commands", "kill")
 
 
+@pytest.mark.integration
 def test_long_output_is_sent_in_chunks_to_a_client_that_has_closed_its_side() -> None:
     async def work() -> None:
         async with Cluster() as cluster:

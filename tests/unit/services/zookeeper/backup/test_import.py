@@ -290,8 +290,9 @@ def test_ephemeral_without_a_session_is_deleted_and_reported(directory: Path) ->
     assert "1 ephemeral znodes had no session" in loaded.text
 
 
+@pytest.mark.integration
 @pytest.mark.processes
-@pytest.mark.parametrize("keeps_sessions", [True, pytest.param(False, marks=pytest.mark.integration)])
+@pytest.mark.parametrize("keeps_sessions", [True, False])
 def test_imported_cluster_serves_the_data(directory: Path, make_cluster: MakeCluster, keeps_sessions: bool) -> None:
     cluster = make_cluster(1, services=("zookeeper",), name="zookeeper")
     [node] = cluster.nodes

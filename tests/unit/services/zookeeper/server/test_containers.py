@@ -106,6 +106,7 @@ async def wait_until_proposed(cluster: Cluster, raw: RawClient, commands: int) -
         await pass_time(raw, 1)
 
 
+@pytest.mark.integration
 def test_leader_deletes_container_that_stays_empty() -> None:
     async def work(cluster: Cluster, raw: RawClient) -> None:
         exists = PathAndWatch(b"/box", False).encode()

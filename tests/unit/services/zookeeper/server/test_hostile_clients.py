@@ -87,6 +87,7 @@ def test_get_ephemerals_handles_session_with_many_znodes() -> None:
     on_simulated_loop(scenario)
 
 
+@pytest.mark.integration
 def test_multi_read_limits_operation_count_and_response_size() -> None:
     def multi_read_record(count: int, path: bytes, op: int = Op.GET_DATA) -> bytes:
         return (MULTI_HEADER.pack(op, False, -1) + read_record(path)) * count + MULTI_END
@@ -226,6 +227,7 @@ def test_clients_are_closed_when_buffered_requests_exceed_total_limit() -> None:
     on_simulated_loop(scenario)
 
 
+@pytest.mark.integration
 def test_sessions_are_limited_and_expire_in_batches() -> None:
     async def scenario() -> None:
         async with Cluster(max_connections=150) as cluster:

@@ -283,6 +283,7 @@ def test_node_disconnects_clients_when_no_leader_confirms_their_sessions(caplog:
     on_simulated_loop(work)
 
 
+@pytest.mark.integration
 def test_new_client_is_not_disconnected_for_earlier_unconfirmed_keep_alives() -> None:
     """The previous client disconnected while its node awaited a confirmation, as happens when the leader fails."""
 

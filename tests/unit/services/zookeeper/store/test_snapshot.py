@@ -202,6 +202,7 @@ def test_closing_snapshot_before_first_chunk_releases_overlay() -> None:
     assert writer.store.tree.overlay is None
 
 
+@pytest.mark.integration
 def test_chunk_size_is_bounded() -> None:
     writer = Writer()
     writer.create(b"/p")

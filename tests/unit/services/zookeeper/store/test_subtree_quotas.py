@@ -100,6 +100,7 @@ def random_commands(rng: random.Random, writer: Writer) -> list[bytes]:
     return [command for item in random_items(rng) for command in write(item.op, item.encode())]
 
 
+@pytest.mark.integration
 @given(st.integers(0, 2**32))
 def test_usage_equals_a_recount_on_all_replicas(seed: int) -> None:
     rng, writer = random.Random(seed), Writer()
