@@ -21,10 +21,14 @@ from quorate import crdt
 from tests.support.programs import require_modules
 
 HOOKS = """
+import gc
 import uuid
 
 import schemathesis
 from hypothesis import strategies
+
+gc.freeze()
+gc.set_threshold(25_000)
 
 # No schema can say that a token comes from a response, or that an idempotency key is used only once.
 schemathesis.openapi.format("quorate-token", strategies.just("0"))
@@ -140,7 +144,17 @@ def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
             del operation["responses"]["default"]  # it would match every status
         (tmp_path / "openapi.json").write_text(json.dumps(document))
         (tmp_path / "hooks.py").write_text(HOOKS)
-        options = ["--url", server.objects, "--checks", "all", "--max-examples", "20", "--seed", "1", "--no-shrink"]
+        options = [
+            "--url",
+            server.objects,
+            "--checks",
+            "all",
+            "--max-examples",
+            "20",
+            "--seed",
+            "1",
+            "--no-shrink",
+        ]
         options += ["--exclude-checks", "use_after_free"]  # A deleted object with defaults reads as those defaults.
         result = subprocess.run(
             [sys.executable, "-m", "schemathesis.cli", "run", "openapi.json", *options],

@@ -36,6 +36,7 @@ from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, runn
 from tests.support.e2e.up_command import UpCommand
 from tests.support.etcd.servers import require_etcd, running_etcdctl
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.marks import soak
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 from tests.support.zookeeper.curator import JARS, compile_program
@@ -772,7 +773,11 @@ def start_cluster_in_zones(make_cluster: MakeCluster, directory: Path) -> Cluste
     return cluster
 
 
-def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("shards", "more_shards"), [(4, 5), *soak((16, 20))])
+def test_observer_follows_a_reshard_and_a_failure(
+    make_cluster: MakeCluster, browser: Browser, tmp_path: Path, shards: int, more_shards: int
+) -> None:
+    slots = 16_384 // shards
     cluster = start_cluster_in_zones(make_cluster, tmp_path)
     shard_command = ("--token-file", str(tmp_path / "operators"))
     eventually(lambda: cluster.command("shard", "list", *shard_command).returncode == 0, "the cluster has formed")
@@ -792,12 +797,12 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
     def reshard(*arguments: str) -> subprocess.CompletedProcess[str]:
         return cluster.command("shard", "reshard", "--shards", *arguments, *shard_command, within_s=180)
 
-    eventually(lambda: reshard("16", "--no-wait").returncode == 0, "the reshard has started")
-    succeed(reshard("16"))
+    eventually(lambda: reshard(str(shards), "--no-wait").returncode == 0, "the reshard has started")
+    succeed(reshard(str(shards)))
     grid = page.get_by_role("region", name="Replicas and load")
-    expect(grid.locator("tbody").get_by_role("cell", name="1,024")).to_have_count(16)
-    expect(grid.get_by_role("cell", name="Leader", exact=True)).to_have_count(16)
-    expect(grid.get_by_role("cell", name="Replica", exact=True)).to_have_count(32)
+    expect(grid.locator("tbody").get_by_role("cell", name=f"{slots:,}")).to_have_count(shards)
+    expect(grid.get_by_role("cell", name="Leader", exact=True)).to_have_count(shards)
+    expect(grid.get_by_role("cell", name="Replica", exact=True)).to_have_count(2 * shards)
     expect(grid.locator(".zones th")).to_have_text(["Zone a", "Zone b", "Zone c"])
 
     def transfer(stopping: threading.Event) -> None:
@@ -809,7 +814,7 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
         totals = grid.locator("tfoot .figure")
         expect(totals).to_have_text(["16,384", "40", re.compile("B$"), re.compile("^[1-9]"), re.compile(r"^\d")])
     grid.get_by_role("link", name="Shard 0").press("Enter")
-    expect(page.get_by_role("status")).to_have_text("Slots of shard 0: 0\N{EN DASH}1023")
+    expect(page.get_by_role("status")).to_have_text(f"Slots of shard 0: 0\N{EN DASH}{slots - 1}")
 
     cluster.node(5).kill()
     page.get_by_role("heading", name="Node 5 is unreachable").wait_for()
@@ -821,23 +826,23 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
     stopped = [cluster.node(node) for node in listing["shards"][1]["replicas"] if node != 0][:2]
     for node in stopped:
         node.kill()
-    eventually(lambda: reshard("20", "--no-wait").returncode == 0, "the second reshard has started")
-    page.get_by_role("progressbar", name="Resharding to 20 shards").wait_for()
+    eventually(lambda: reshard(str(more_shards), "--no-wait").returncode == 0, "the second reshard has started")
+    page.get_by_role("progressbar", name=f"Resharding to {more_shards} shards").wait_for()
     expect(grid.get_by_role("rowheader", name="Shard 1 no leader")).to_be_visible()
 
     # These states are too brief to be observed reliably.
     listing = json.loads(succeed(cluster.command("shard", "list", "--json", *shard_command)))
     listing["shards"][0] |= {"leader": 1, "replicas": [0, 2, 3], "adding": [3], "removing": [1]}
-    listing["shards"][0]["stats"] |= {"move_obstacle": MoveObstacle.DISK_FULL.value, "move_obstacle_shard": 16}
+    listing["shards"][0]["stats"] |= {"move_obstacle": MoveObstacle.DISK_FULL.value, "move_obstacle_shard": shards}
     page.route("**/shards", lambda route: route.fulfill(json=listing))
     for name in ("Incoming replica", "Leader, Outgoing replica"):
         expect(grid.locator("tr[data-key='0']").get_by_role("cell", name=name)).to_be_visible()
-    page.get_by_text("Slots cannot leave shard 0 yet: a disk of shard 16 is full.").wait_for()
+    page.get_by_text(f"Slots cannot leave shard 0 yet: a disk of shard {shards} is full.").wait_for()
     page.unroute("**/shards")
 
     page.locator("header select").select_option("zh")
     translations = json.loads((TRANSLATIONS_DIR / "words.zh.json").read_text(encoding="utf-8"))
-    page.get_by_role("progressbar", name=translations["reshard"].format(count=20)).wait_for()
+    page.get_by_role("progressbar", name=translations["reshard"].format(count=more_shards)).wait_for()
     for node in stopped:
         cluster.start_node(node)
     page.get_by_role("progressbar").wait_for(state="detached", timeout=180_000)

@@ -1,4 +1,4 @@
-"""Tests the card payments of examples/shop with real processes: in a browser, and with 2,000 orders under faults."""
+"""Tests the card payments of examples/shop with real processes: in a browser, and with many orders under faults."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from tests.support.e2e.cluster import Cluster, Node, eventually, running
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.shards import change, shard_list, wait_until_healthy
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.marks import soak
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
 
 SHOP = ROOT / "examples/shop"
 TIMEOUT_S = 180
-ORDERS = 2_000
 BUYERS = 16
 PRODUCTS = [f"product-{number}" for number in range(50)]
 INITIAL_STOCK = 1_000
@@ -175,8 +175,9 @@ def start_reshard(node: Node) -> bool:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("total", [1_000, *soak(2_000)])
 def test_orders_stock_and_ledger_agree_after_faults(
-    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, total: int
 ) -> None:
     (new_path := tmp_path / "orders.py").write_text(SECOND_RELEASE)
     code = load(SECOND_RELEASE)
@@ -206,26 +207,26 @@ def test_orders_stock_and_ledger_agree_after_faults(
             shop.call(code["Stock"].add, product, INITIAL_STOCK, price)
 
         with running(buyers.run):
-            with orders_in_flight(200) as (node, activity_pid):
+            with orders_in_flight(total // 10) as (node, activity_pid):
                 kill_children(node, children_of(node) - {activity_pid})  # the workers that run methods
-            with orders_in_flight(200) as (node, activity_pid):
+            with orders_in_flight(total // 10) as (node, activity_pid):
                 kill_children(node, {activity_pid})
-            with orders_in_flight(300) as (node, _):
+            with orders_in_flight(total * 3 // 20) as (node, _):
                 assert node.stop(signal.SIGKILL) == -signal.SIGKILL
             restart(node)
-            with orders_in_flight(500) as (node, _):
+            with orders_in_flight(total // 4) as (node, _):
                 # The command could take longer to start than these orders last, so it only waits for the end.
                 eventually(lambda: any(map(start_reshard, cluster.nodes)), "the leader accepts the reshard")
                 eventually(lambda: len(node.require_status().raw["groups"]) > 3, "a new shard exists")
                 assert keys_with(status="paying")
                 change(cluster, "shard", "reshard", "--shards", "4")
             for node, number in zip(cluster.nodes, (signal.SIGKILL, signal.SIGTERM, signal.SIGKILL), strict=True):
-                with orders_in_flight(200):
+                with orders_in_flight(total // 10):
                     assert node.stop(number) == (0 if number == signal.SIGTERM else -number)
                     config = node.config_path.read_text()
                     node.config_path.write_text(config.replace(str(SHOP / "orders.py"), str(new_path)))
                     restart(node)
-            with orders_in_flight(200) as (node, _):
+            with orders_in_flight(total // 10) as (node, _):
                 assert node.stop(signal.SIGKILL) == -signal.SIGKILL
                 restart(node)
 
@@ -233,7 +234,7 @@ def test_orders_stock_and_ledger_agree_after_faults(
         eventually(lambda: not [*shop.tasks()], "no task or dead letter remains", TIMEOUT_S, every_s=0.5)
         orders = {order.key: order for order in shop.list(code["Order"])}
         paid = {key: order for key, order in orders.items() if order.status == "paid"}
-        assert len(orders) == ORDERS and orders.keys() == buyers.cards.keys()
+        assert len(orders) == total and orders.keys() == buyers.cards.keys()
         assert {order.status for order in orders.values()} == {"paid", "declined"}
         assert (keys_with(status="paid"), keys_with(status="declined")) == ({*paid}, orders.keys() - paid)
         assert keys_with(customer="customer-1") == {key for key in orders if orders[key].customer == "customer-1"}
@@ -255,7 +256,7 @@ def check_faults_happened(cluster: Cluster, cards: dict[str, str], ledger: dict[
     # A voided key with a charge request is a charge that arrived too late. Crashes can void an order with any card.
     outcomes = Counter((cards[key], entry["status"]) for key, entry in ledger.items() if entry["charge_requests"])
     assert outcomes.keys() >= {("declines", "declined"), ("drops", "charged"), ("hangs", "voided")}
-    assert outcomes["works", "charged"] > ORDERS / 2
+    assert outcomes["works", "charged"] > len(cards) / 2
     assert len(shard_list(cluster)["shards"]) == 4
     logs = "".join(node.log_text() for node in cluster.nodes)
     for cause in ("charge timed out after 2 s", "RemoteDisconnected"):

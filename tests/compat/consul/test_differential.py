@@ -80,11 +80,12 @@ def test_random_requests_get_the_same_responses(comparison: Comparison, area: st
 
 
 @pytest.mark.parametrize("default_policy", ["deny"])
-def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
+@pytest.mark.parametrize("steps", [150, *soak(400)])
+def test_acl_endpoints_give_the_same_responses(comparison: Comparison, steps: int) -> None:
     make = RequestGenerator(1)
     for path in ACL_STATE:
         comparison.send(get(path))
-    for _ in range(400):
+    for _ in range(steps):
         write = make.acl_write()
         comparison.write(make.random.choice([write, make.restricted(write)]), make.acl_read(), ACL_STATE)
         for read in (make.acl_read(), make.kv_read()):
@@ -94,7 +95,7 @@ def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
 
 @pytest.mark.parametrize("default_policy", ["deny", "allow"])
 @pytest.mark.parametrize("area", ["all", "local"])
-@pytest.mark.parametrize("steps", [100, *soak(400)])
+@pytest.mark.parametrize("steps", [60, *soak(400)])
 def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: str, steps: int) -> None:
     make = RequestGenerator(1)
     writes, reads, state = requests_of(make, area)

@@ -1,4 +1,4 @@
-"""Runs py-consul's own test suite against Quorate, one module at a time. It is written for Consul 1.20 and newer.
+"""Runs py-consul's own test suite against Quorate. It is written for Consul 1.20 and newer.
 
 Only the source distribution contains the tests, so pip downloads it into a cache directory.
 """
@@ -36,7 +36,7 @@ OUT_OF_SCOPE = {
     "TestOperator.test_autopilot_configuration": "CleanupDeadServers: Quorate never removes a member by itself",
 }
 """Maps each test that passes only on Consul to the feature that it needs."""
-TIMEOUT_S = 900
+TIMEOUT_S = 1200
 
 pytestmark = [
     pytest.mark.processes,
@@ -65,16 +65,16 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return suite
 
 
-@pytest.mark.parametrize("module", MODULES)
-def test_every_test_in_scope_passes(suite: Path, module: str, tmp_path: Path) -> None:
+def test_every_test_in_scope_passes(suite: Path, tmp_path: Path) -> None:
     require_modules("aiohttp", "requests")
     report = tmp_path / "report.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
-    command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py"]
+    command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin"]
     command += ["-p", "pytest_timeout", "-p", "pytest_asyncio.plugin"]  # The other plugins are slow to import.
+    command += [f"tests/{module}.py" for module in MODULES]
     path = os.pathsep.join(filter(None, [str(CACHE / "plugins"), os.environ.get("PYTHONPATH")]))
     environment = {**os.environ, "PYTHONPATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    subprocess.run(command, cwd=suite, env=environment, check=False)
+    result = subprocess.run(command, cwd=suite, env=environment, check=False)
+    assert result.returncode == pytest.ExitCode.TESTS_FAILED, "the suite did not run to its end"
     outcomes = parse_outcomes(report.read_text())
-    assert outcomes
-    assert {name for name, outcome in outcomes.items() if outcome != "passed"} == OUT_OF_SCOPE.keys() & outcomes.keys()
+    assert {name for name, outcome in outcomes.items() if outcome != "passed"} == OUT_OF_SCOPE.keys()

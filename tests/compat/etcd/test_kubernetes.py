@@ -8,6 +8,7 @@ import subprocess
 from base64 import b64encode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -18,7 +19,7 @@ import pytest
 from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.e2e.kubernetes import TIMEOUT_S, ApiError, ApiServer
 from tests.support.etcd.json_client import fetch
-from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.fixtures.process_cluster import CLUSTERS
 from tests.support.programs import require_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(1200)]
@@ -53,15 +54,22 @@ def etcd_urls(cluster: Cluster) -> list[str]:
     return [f"http://{node.config.listen['etcd']}" for node in cluster.nodes]
 
 
-@pytest.fixture
-def cluster(make_cluster: MakeCluster) -> Cluster:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The cluster of all tests, because an API server is slow to start. A test restarts the nodes that it kills."""
     require_program("kube-apiserver")
-    return make_cluster(3, SETTINGS, services=("etcd",)).start()
+    with closing(Cluster(tmp_path_factory.mktemp("cluster"), 3, SETTINGS, services=("etcd",))) as cluster:
+        yield cluster.start()
 
 
-@pytest.fixture
-def api(cluster: Cluster, tmp_path: Path) -> Iterator[ApiServer]:
-    server = ApiServer(tmp_path / "api", etcd_urls(cluster), ["--etcd-compaction-interval=5s"])
+@pytest.fixture(autouse=True)
+def report_node_logs(cluster: Cluster, request: pytest.FixtureRequest) -> None:
+    request.node.stash[CLUSTERS] = [cluster]
+
+
+@pytest.fixture(scope="module")
+def api(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
+    server = ApiServer(tmp_path_factory.mktemp("kube") / "api", etcd_urls(cluster), ["--etcd-compaction-interval=5s"])
     try:
         server.start()
         retry(partial(server.call, "GET", "/api/v1/namespaces/default"), 404)
@@ -159,23 +167,25 @@ def test_compaction_expires_old_versions_but_not_open_watches(cluster: Cluster, 
 
 
 def test_no_write_or_event_is_lost_when_the_leader_is_killed(cluster: Cluster, api: ApiServer) -> None:
+    create(api, "/api/v1/namespaces", "failover")
+    config_maps = "/api/v1/namespaces/failover/configmaps"
     names = [f"map-{number:03}" for number in range(200)]
     leader = cluster.leader()
 
     def write(name: str) -> None:
         if name == names[len(names) // 2]:
             leader.kill()
-        create(api, CONFIG_MAPS, name)
+        create(api, config_maps, name)
 
-    with api.watch(CONFIG_MAPS, version_of(api.call("GET", CONFIG_MAPS))) as events:
+    with api.watch(config_maps, version_of(api.call("GET", config_maps))) as events:
         with ThreadPoolExecutor(4) as writers:
             list(writers.map(write, names))
         assert sorted(take(events, len(names))) == [("ADDED", name) for name in names]
         cluster.start_node(leader)
         cluster.wait_ready()
-        create(api, CONFIG_MAPS, "rejoined")
+        create(api, config_maps, "rejoined")
         assert take(events, 1) == [("ADDED", "rejoined")]
-    assert names_in(api.call("GET", CONFIG_MAPS)) == [*names, "rejoined"]
+    assert names_in(api.call("GET", config_maps)) == [*names, "rejoined"]
 
 
 @pytest.mark.soak

@@ -1,4 +1,4 @@
-"""Runs the test suite that is installed with kazoo on a three-node cluster, one module at a time."""
+"""Runs the test suite that is installed with kazoo on a three-node cluster."""
 
 from __future__ import annotations
 
@@ -8,13 +8,11 @@ import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
-import kazoo
 import pytest
 
 from tests.support.paths import ROOT
 from tests.support.programs import require_modules
 
-MODULES = sorted((Path(kazoo.__file__).parent / "tests").glob("test_*.py"))
 TIMEOUT_S = 1200
 EXPECTED_SKIPS = {"Kerberos support not available.", "Test Kerberos environ not setup."}
 
@@ -24,15 +22,14 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("module", MODULES, ids=lambda module: module.stem)
-def test_kazoo_module_passes(module: Path, tmp_path: Path) -> None:
+def test_kazoo_suite_passes(tmp_path: Path) -> None:
     require_modules("eventlet", "objgraph", "puresasl")
     report = tmp_path / "report.xml"
     # An empty configuration file keeps this project's pytest settings away from kazoo's tests.
     (tmp_path / "pytest.ini").touch()
     command = [sys.executable, "-m", "pytest", "-q", "-c", "pytest.ini", f"--junit-xml={report}", "--timeout=180"]
     command += ["-p", "pytest_timeout", "-p", "tests.support.zookeeper.kazoo_plugin"]
-    command += ["--pyargs", f"kazoo.tests.{module.stem}"]
+    command += ["--pyargs", "kazoo.tests"]
     # kazoo's leak checks count the objects of any class named TreeNode. The plugin of schemathesis imports Hypothesis,
     # which has one.
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

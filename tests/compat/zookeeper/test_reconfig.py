@@ -25,7 +25,7 @@ from quorate.node.config.address import Address
 from tests.support.e2e.cluster import Cluster, Node, eventually, pause, succeed
 from tests.support.e2e.raw_zookeeper_client import RawClient, buffer, frame, get_data_body, request_body
 from tests.support.fixtures.process_cluster import MakeCluster
-from tests.support.zookeeper.curator import JARS
+from tests.support.zookeeper.curator import JARS, JAVA
 
 pytestmark = pytest.mark.processes
 
@@ -176,7 +176,7 @@ def test_curator_follows_the_members(make_cluster: MakeCluster) -> None:
     leader = cluster.leader()
     client = superuser(cluster, cluster.followers()[0])
     program = Path(__file__).with_name("CuratorEnsemble.java")
-    command = ["java", "-XX:TieredStopAtLevel=1", "-cp", ":".join(map(str, JARS)), str(program), leader.address]
+    command = [*JAVA, str(program), leader.address]
     curator = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def check_curator(data: bytes) -> None:

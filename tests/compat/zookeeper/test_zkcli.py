@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.zookeeper.jvm import JVM_OPTIONS
 from tests.support.zookeeper.reference_server import SUPER_CREDENTIALS, SUPER_DIGEST, reference_servers
 
 ZKCLI = Path("/usr/share/zookeeper/bin/zkCli.sh")
@@ -41,6 +43,7 @@ def run_zkcli(endpoint: str, commands: list[str]) -> str:
     result = subprocess.run(
         [ZKCLI, "-server", endpoint, "-waitforconnection"],
         input=script,
+        env={**os.environ, "CLIENT_JVMFLAGS": " ".join(JVM_OPTIONS)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

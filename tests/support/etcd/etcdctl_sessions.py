@@ -10,6 +10,7 @@ import shlex
 import signal
 import subprocess
 import time
+from base64 import b64encode
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,7 +19,10 @@ from google.protobuf.text_format import MessageToString
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
+from tests.support.etcd.json_client import fetch
 from tests.support.etcd.servers import EtcdApiCluster, etcdctl, running_etcdctl
+
+FIRST_KEY, PADDING_KEY = (b64encode(key).decode() for key in (b"\0", b"pad"))
 
 VOLATILE_PATTERNS = (
     (r'"(cluster_id|member_id|raft_term|leader|ID|id|raftIndex|raftTerm|raftAppliedIndex|lease)":\d+', r'"\1":N'),
@@ -83,9 +87,12 @@ class Session:
         self.transcript: list[str] = []
         """Each command with its normalized output, in order."""
 
+    def call(self, path: str, **fields: str) -> Any:
+        """Send an unrecorded request to the JSON gateway, which is much cheaper than starting etcdctl."""
+        return fetch(self.peer.endpoints[0], f"/v3/{path}", json.dumps(fields))[1]
+
     def revision(self) -> int:
-        [status] = json.loads(etcdctl(self.peer.endpoints[:1], "endpoint", "status", "-w", "json").stdout)
-        return int(status["Status"]["header"]["revision"])
+        return int(self.call("maintenance/status")["header"]["revision"])
 
     def arguments(self, command: str) -> list[str]:
         revisions = {f"r{offset}": self.base_revision + offset for offset in range(30)}
@@ -184,14 +191,14 @@ def start_sessions(peers: Sequence[EtcdApiCluster]) -> list[Session]:
     """Empty the servers' stores, advance them to the same revision and return a session for each."""
     sessions = [Session(peer) for peer in peers]
     for session in sessions:
-        for line in etcdctl(session.peer.endpoints, "lease", "list").stdout.splitlines()[1:]:
-            etcdctl(session.peer.endpoints, "lease", "revoke", line)
-        etcdctl(session.peer.endpoints, "del", "--prefix", "")
+        for lease in session.call("lease/leases").get("leases", []):
+            session.call("lease/revoke", ID=lease["ID"])
+        session.call("kv/deleterange", key=FIRST_KEY, range_end=FIRST_KEY)
     target_revision = max(session.revision() for session in sessions) + 2
     for session in sessions:
         while session.revision() < target_revision - 1:
-            etcdctl(session.peer.endpoints, "put", "pad", "")
-        etcdctl(session.peer.endpoints, "del", "pad")
+            session.call("kv/put", key=PADDING_KEY)
+        session.call("kv/deleterange", key=PADDING_KEY)
         session.base_revision = eventually(session.revision, "the server responds")
     assert len({session.base_revision for session in sessions}) == 1, [session.base_revision for session in sessions]
     return sessions

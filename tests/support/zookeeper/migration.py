@@ -33,6 +33,7 @@ from quorate.net.wire.zookeeper.protocol import (
     pack_multi,
 )
 from quorate.services.zookeeper.store.store import ZooKeeperStore
+from tests.support.zookeeper.jvm import JVM_OPTIONS
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR
 
@@ -65,7 +66,7 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
         "extendedTypesEnabled": "true",
         "snapshot.compression.method": compression,
     }
-    arguments = ["java", "-XX:TieredStopAtLevel=1", "-Djava.library.path=/usr/lib/x86_64-linux-gnu/jni"]
+    arguments = ["java", *JVM_OPTIONS, "-Djava.library.path=/usr/lib/x86_64-linux-gnu/jni"]
     arguments += [f"-Dzookeeper.{name}={value}" for name, value in properties.items()]
     arguments += ["-Dznode.container.checkIntervalMs=3600000", "-cp", f"{JAR}:{SNAPPY_JAR}"]
     arguments += ["org.apache.zookeeper.server.quorum.QuorumPeerMain", str(directory / "zoo.cfg")]

@@ -14,6 +14,7 @@ from kazoo.security import make_digest_acl_credential
 from quorate.net.port_reservation import PortReservation
 from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
+from tests.support.zookeeper.jvm import JVM_OPTIONS
 
 JAR = Path("/usr/share/java/zookeeper.jar")
 SUPER_CREDENTIALS = "super:super-password"
@@ -76,7 +77,7 @@ def _start_server(java: str, directory: Path, server: int, settings: list[str]) 
     common = ["tickTime=2000", f"dataDir={directory}", "admin.enableServer=false", "4lw.commands.whitelist=*"]
     (directory / "zoo.cfg").write_text("\n".join([*common, *settings, ""]))
     properties = {**_PROPERTIES, "java.security.auth.login.config": str(directory / "jaas.conf")}
-    command = [java, "-XX:TieredStopAtLevel=1", *(f"-D{name}={value}" for name, value in properties.items())]
+    command = [java, *JVM_OPTIONS, *(f"-D{name}={value}" for name, value in properties.items())]
     command += ["-cp", str(JAR), "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(directory / "zoo.cfg")]
     with (directory / "console.log").open("wb") as console:
         return subprocess.Popen(command, stdout=console, stderr=subprocess.STDOUT)
