@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
 
@@ -75,7 +76,7 @@ def test_minority_rejects_purchases_and_carts_merge_after_healing(tmp_path: Path
                 page.get_by_role("button", name="Partition the network").click()
                 expect_text(page, "#switch", "Heal the network")
                 demo.send_signal(signal.SIGINT)
-                assert demo.communicate(timeout=60) == ("", "")
+                assert demo.communicate(timeout=scaled(60)) == ("", "")
                 expect_text(page, "#hint", "The demonstration has ended.")
         finally:
             demo.kill()

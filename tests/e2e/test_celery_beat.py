@@ -22,6 +22,7 @@ import redis
 import quorate
 from quorate.client.etcd.client import EtcdClient
 from quorate.net.wire.etcd.etcd_pb2 import LeaseTimeToLiveRequest
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("redis-server")]
@@ -178,7 +179,7 @@ def test_schedule_survives_a_pause_outages_and_a_hung_send(deployment: Deploymen
     deployment.inject("hang", "before")
     for beat in beats:
         beat.terminate()
-    assert [beat.wait(60) for beat in beats] == [0, 0]
+    assert [beat.wait(scaled(60)) for beat in beats] == [0, 0]
     with quorate.Client(deployment.server.address) as client:
         record = client.get("quorate/celery-beat/shop/tick")
         assert record is not None

@@ -29,6 +29,7 @@ from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BY
 from quorate.services.common.shard_map import MoveObstacle
 from tests.support.consul.client_agents import client_agent
 from tests.support.consul_http import call_consul
+from tests.support.deadlines import scaled
 from tests.support.e2e import bank
 from tests.support.e2e.browser import chromium
 from tests.support.e2e.cart_cluster import call, start_cluster, start_nodes
@@ -414,7 +415,7 @@ def test_curator_semaphore_waiters_are_not_holders(
     def contend(owner: str) -> Any:
         # Java is slow to start, which must not count against the time that the page has to update.
         release = start_holder([*command, owner, str(tmp_path / owner)])
-        eventually((tmp_path / owner).exists, f"the client of {owner} has connected", 120)
+        eventually((tmp_path / owner).exists, f"the client of {owner} has connected", scaled(120))
         return release
 
     check_semaphore(operator, "/curator", contend, OWNERS)
@@ -603,7 +604,7 @@ def test_unlock_releases_only_the_displayed_holder(operator: Page, client: quora
     operator.locator(".line").get_by_text(f"token {token}").wait_for()
     with client.lock("unrelated"):
         click_unlock(operator, "stuck").click()
-        assert lost.wait(20) and client.lock("stuck").acquire(timeout=20) > token
+        assert lost.wait(scaled(20)) and client.lock("stuck").acquire(timeout=scaled(20)) > token
     operator.locator(".line").get_by_text(f"token {token}").wait_for(state="detached")
     assert operator.get_by_role("dialog").count() == 0
 
@@ -617,7 +618,7 @@ def test_unlock_ends_the_session_of_a_kazoo_holder(up: UpCommand, operator: Page
         kazoo.add_listener(lambda state: lost.set() if state == "LOST" else None)
         kazoo.Lock("/kazoo", "me").acquire()
         click_unlock(operator, "/kazoo").click()
-        assert lost.wait(20)
+        assert lost.wait(scaled(20))
         operator.locator(".line").filter(has_text="/kazoo").wait_for(state="detached")
         assert operator.get_by_role("dialog").count() == 0
     finally:
@@ -629,7 +630,7 @@ def test_unlock_revokes_the_lease_of_an_etcd_holder(up: UpCommand, operator: Pag
     require_etcd("etcdctl")
     with running_etcdctl([f"127.0.0.1:{up.ports['etcd']}"], "lock", "from-go") as holder:
         click_unlock(operator, "from-go").click()
-        assert holder.wait(20) != 0
+        assert holder.wait(scaled(20)) != 0
 
 
 def test_operator_transfers_leadership(operator: Page) -> None:
@@ -680,7 +681,7 @@ def test_data_view_forgets_a_disabled_service(up: UpCommand, operator: Page, cli
     open_view(operator, "data/zookeeper/%2Ftwin")
     operator.locator("pre.value").get_by_text("in zookeeper").wait_for()
     change("disable")
-    operator.get_by_text("Select a key").wait_for(timeout=10_000)
+    operator.get_by_text("Select a key").wait_for(timeout=scaled(10_000))
     change("enable")
     operator.get_by_role("link", name="zookeeper").click()
     tree = operator.get_by_role("tree", name="zookeeper")
@@ -746,7 +747,7 @@ def test_consul_agents(up: UpCommand, operator: Page, errors: list[object], tmp_
     operator.get_by_text("No matching agents.").wait_for()
     operator.get_by_role("searchbox").fill("SHOP")
     operator.get_by_role("heading", name="1 agent").wait_for()
-    rows.get_by_text("failed", exact=True).wait_for(timeout=90_000)
+    rows.get_by_text("failed", exact=True).wait_for(timeout=scaled(90_000))
     assert operator.locator("img[src=x]").count() == 0 and not errors
 
     def observe(path: str) -> str:
@@ -795,7 +796,7 @@ def test_observer_follows_a_reshard_and_a_failure(
     )
 
     def reshard(*arguments: str) -> subprocess.CompletedProcess[str]:
-        return cluster.command("shard", "reshard", "--shards", *arguments, *shard_command, within_s=180)
+        return cluster.command("shard", "reshard", "--shards", *arguments, *shard_command, within_s=scaled(180))
 
     eventually(lambda: reshard(str(shards), "--no-wait").returncode == 0, "the reshard has started")
     succeed(reshard(str(shards)))
@@ -845,7 +846,7 @@ def test_observer_follows_a_reshard_and_a_failure(
     page.get_by_role("progressbar", name=translations["reshard"].format(count=more_shards)).wait_for()
     for node in stopped:
         cluster.start_node(node)
-    page.get_by_role("progressbar").wait_for(state="detached", timeout=180_000)
+    page.get_by_role("progressbar").wait_for(state="detached", timeout=scaled(180_000))
     assert not errors
     page.context.close()
 

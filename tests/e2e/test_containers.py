@@ -26,6 +26,7 @@ import yaml
 
 import quorate
 from tests.support.consul_http import call_consul
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually, running
 from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
 from tests.support.e2e.daemon_set import HOST_IP, NODE_NAME, DaemonSet
@@ -35,7 +36,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(scaled(900))]
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 AGENT_MANIFESTS = MANIFESTS / "consul-agents"

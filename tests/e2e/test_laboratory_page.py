@@ -16,6 +16,7 @@ from quorate.lab.demos.api import DEMO_NAMES
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.player.frames import Frame, MessageView, NodeView, Recording, StateView, ViolationView
 from quorate.lab.player.text import to_json
+from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
 
 pytestmark = pytest.mark.needs("chromium")
@@ -55,7 +56,7 @@ def window(url: str, errors: list[object]) -> Iterator[Page]:
     """Open one window for all tests, because opening it costs more than most of them."""
     with chromium() as browser:
         page = browser.new_page(locale="en-GB", permissions=["clipboard-read", "clipboard-write"])
-        page.set_default_timeout(90_000)
+        page.set_default_timeout(scaled(90_000))
         page.on("pageerror", errors.append)
         page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
         page.on("console", lambda message: errors.append(message.text) if "Security Policy" in message.text else None)
@@ -105,7 +106,7 @@ def replayed_digest(link: str) -> str:
     return CliRunner().invoke(lab, ["--replay", link]).output.rpartition("Digest: ")[2].strip()
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(scaled(900))
 def test_every_scenario_plays_to_its_end_and_its_broken_run_shows_a_violation(page: Page) -> None:
     assert page.locator("#scenario option").count() == len(DEMO_NAMES) + 1
     # Skip the pauses between steps, and the painting of the stage, which is below such a low window.

@@ -21,6 +21,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import quorate
+from tests.support.deadlines import scaled
 from tests.support.e2e.browser import chromium
 from tests.support.e2e.cluster import Cluster, Node, eventually, running
 from tests.support.e2e.json_requests import request_json
@@ -32,7 +33,7 @@ from tests.support.paths import ROOT
 pytestmark = pytest.mark.processes
 
 SHOP = ROOT / "examples/shop"
-TIMEOUT_S = 180
+TIMEOUT_S = scaled(180)
 BUYERS = 16
 PRODUCTS = [f"product-{number}" for number in range(50)]
 INITIAL_STOCK = 1_000
@@ -57,15 +58,15 @@ def start(script: str, *arguments: str) -> Iterator[Iterator[str]]:
         finally:
             process.send_signal(signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
-                process.wait(60)
+                process.wait(scaled(60))
             process.kill()
     assert process.returncode == 0
 
 
 def expect_text(page: Page, selector: str, text: str | list[str]) -> None:
-    expect(page.locator(selector)).to_contain_text(text, timeout=60_000)
+    expect(page.locator(selector)).to_contain_text(text, timeout=scaled(60_000))
     if isinstance(text, list):
-        expect(page.locator(selector)).to_have_count(len(text), timeout=60_000)
+        expect(page.locator(selector)).to_have_count(len(text), timeout=scaled(60_000))
 
 
 def buy(page: Page, customer: str, count: int, card: str) -> None:
@@ -174,7 +175,7 @@ def start_reshard(node: Node) -> bool:
     return bool(request_json(f"http://{node.config.listen.admin}/shards/reshard", {"shards": 4}).get("done"))
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(scaled(900))
 @pytest.mark.parametrize("total", [1_000, *soak(2_000)])
 def test_orders_stock_and_ledger_agree_after_faults(
     make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, total: int

@@ -12,6 +12,7 @@ import threading
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, writing_in_background
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, running, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -48,7 +49,9 @@ class EtcdCounter:
         endpoints = ",".join(str(node.config.listen["etcd"]) for node in nodes if node.is_running())
         command = ["etcdctl", "--endpoints", endpoints, "--command-timeout=2s", "--dial-timeout=1s", *arguments]
         environment = {**os.environ, "ETCDCTL_API": "3"}
-        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, env=environment)
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=scaled(60), check=False, env=environment
+        )
         return result.stdout if result.returncode == 0 else ""
 
 

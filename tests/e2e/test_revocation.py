@@ -21,6 +21,7 @@ from quorate.cli.main import main
 from quorate.common.security.ca import load_certificate
 from quorate.node.config.config import TlsConfig, render_config
 from tests.support.cli.certs import certs
+from tests.support.deadlines import scaled
 from tests.support.e2e.certificates import issue_certificates, with_validity
 from tests.support.e2e.cluster import Cluster, Node, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -53,7 +54,7 @@ def connect(address: tuple[str, int], directory: Path, name: str) -> ssl.SSLSock
     context = ssl.create_default_context(cafile=directory / "ca.pem")
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # In this version, the client sees a rejection in the handshake.
     context.load_cert_chain(directory / f"{name}.pem", directory / f"{name}.key")
-    return context.wrap_socket(socket.create_connection(address, 10), server_hostname="127.0.0.1")
+    return context.wrap_socket(socket.create_connection(address, scaled(10)), server_hostname="127.0.0.1")
 
 
 def is_open(connection: ssl.SSLSocket) -> bool:
@@ -152,7 +153,10 @@ def has_logged_revocation(node: Node, text: str) -> bool:
 
 
 def is_ready(node: Node) -> bool:
-    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{node.config.listen.admin}/readyz", timeout=5):
+    with (
+        contextlib.suppress(OSError),
+        urllib.request.urlopen(f"http://{node.config.listen.admin}/readyz", timeout=scaled(5)),
+    ):
         return True
     return False
 

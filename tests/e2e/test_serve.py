@@ -29,6 +29,7 @@ from quorate.common.security.ca import CertificateAuthority
 from quorate.net.port_reservation import PortReservation
 from quorate.objects.protocol.messages import POST_TIMEOUT_S
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.json_requests import request_json
 from tests.support.e2e.up_command import NODES, UpCommand
@@ -128,7 +129,7 @@ def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Pa
     command = [sys.executable, "-m", "quorate", "serve", str(tmp_path / "wild.py"), "--config", str(settings)]
     url = f"http://127.0.0.1:{port}"
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as node, ThreadPoolExecutor() as executor:
-        with quorate.Objects(url, token="open-sesame-open", timeout=60) as client:
+        with quorate.Objects(url, token="open-sesame-open", timeout=scaled(60)) as client:
             assert client.call(shop.Stock.add, "apples", 10, 2) == 10
             spinning = executor.submit(request_json, f"{url}/wild/a/spin", {}, authorization="Bearer open-sesame-open")
             takes = [executor.submit(client.call, shop.Stock.take, "apples", 1) for _ in range(8)]
@@ -140,7 +141,7 @@ def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Pa
         node.terminate()
     assert node.returncode == 0
     (tmp_path / "wild.py").write_text(SHOP.read_text().replace("price", "cost"))
-    changed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    changed = subprocess.run(command, capture_output=True, text=True, timeout=scaled(60), check=False)
     assert changed.returncode == 78
     assert "price: int was removed" in changed.stderr
 
@@ -151,7 +152,9 @@ def test_shop_demo_totals_are_consistent_only_with_transactions(request: pytest.
     request.addfinalizer(ports.release)
     command = [sys.executable, str(SHOP.with_name("demo.py")), "--seconds", "15", "--kill-every", "5"]
     options = ["--port", str(ports.take_block(NODES, (0, 1000, 2000))), "--page", str(page)]
-    output = subprocess.run([*command, *options], capture_output=True, text=True, timeout=300, check=True).stdout
+    output = subprocess.run(
+        [*command, *options], capture_output=True, text=True, timeout=scaled(300), check=True
+    ).stdout
     with_transactions, second_verdict, third_verdict = re.findall(
         r"bought [1-9][0-9]*, refused [1-9][0-9]*: (.*)", output
     )
@@ -337,7 +340,10 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
         if claim:
             headers["quorate-caller"] = claim
         request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", json.dumps(arguments).encode(), headers)
-        with suppress(urllib.error.URLError), urllib.request.urlopen(request, timeout=60, context=context) as response:
+        with (
+            suppress(urllib.error.URLError),
+            urllib.request.urlopen(request, timeout=scaled(60), context=context) as response,
+        ):
             return json.load(response)
 
     command = [sys.executable, "-m", "quorate", "serve", "door.py", "--config", "node.toml"]

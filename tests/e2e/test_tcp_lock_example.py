@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 from examples.tcp_lock.demo import Demo
 
+from tests.support.deadlines import scaled
+
 pytestmark = pytest.mark.processes
 
 
@@ -18,7 +20,7 @@ def logs(directory: Path) -> str:
 
 
 def test_lock_is_exclusive_and_granted_to_all_despite_leader_kill(tmp_path: Path) -> None:
-    report = asyncio.run(asyncio.wait_for(Demo(tmp_path, 12, 3, 1.0, "paxos").run(), 120))
+    report = asyncio.run(asyncio.wait_for(Demo(tmp_path, 12, 3, 1.0, "paxos").run(), scaled(120)))
     assert report.killed_node >= 0
     assert (report.finished_clients, report.printer.uses >= 36) == (12, True), logs(tmp_path)
     assert (report.printer.overlaps, report.printer.stale_tokens) == (0, 0), logs(tmp_path)
@@ -98,7 +100,7 @@ def test_line_protocol_requests_and_responses(tmp_path: Path) -> None:
 
     async def run_and_stop(work: Coroutine[Any, Any, None]) -> None:
         try:
-            await asyncio.wait_for(work, 60)
+            await asyncio.wait_for(work, scaled(60))
         finally:
             await demo.stop()
 

@@ -15,6 +15,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 from quorate.objects.protocol.messages import MAX_TRACE_DEPTH
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.up_command import UpCommand
 
@@ -139,7 +140,7 @@ def test_trace_follows_a_call_through_its_tasks_across_shards_and_a_restart(
     serve.start()
     request.addfinalizer(serve.stop)
     serve.wait_until_ready()
-    with httpx.Client(timeout=60, trust_env=False) as http:
+    with httpx.Client(timeout=scaled(60), trust_env=False) as http:
         for index, url in enumerate(urls, 1):  # One of the nodes forwards the call.
             for parent in ("junk", f"00-{'0' * 32}-{1:016}-01", f"00-{9:032}-{1:016}-00", f"00-{index:032}-{1:016}-01"):
                 http.post(f"{url}/order/a/look", json={}, headers={"traceparent": parent}).raise_for_status()
@@ -167,7 +168,7 @@ def test_trace_follows_a_call_through_its_tasks_across_shards_and_a_restart(
     collector.wait_for(*place, "charge", "Order._paid")
 
     collector.may_respond.clear()
-    with httpx.Client(timeout=60, trust_env=False, headers={"traceparent": f"00-{4:032}-{1:016}-01"}) as http:
+    with httpx.Client(timeout=scaled(60), trust_env=False, headers={"traceparent": f"00-{4:032}-{1:016}-01"}) as http:
         http.post(f"{urls[0]}/order/a/look", json={}).raise_for_status()
         eventually(lambda: collector.named("Order.look")[-1].trace_id[-1] == 4, "an export hangs")
         http.post(f"{urls[0]}/order/a/look", json={}).raise_for_status()

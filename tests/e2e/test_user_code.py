@@ -10,11 +10,12 @@ import pytest
 
 import quorate
 from quorate.testing.cluster import Cluster
+from tests.support.deadlines import scaled
 from tests.support.e2e.up_command import UpCommand
 
 pytestmark = pytest.mark.processes
 
-TIMEOUT_S = 120
+TIMEOUT_S = scaled(120)
 QUEUE = """
 import quorate
 from secrets import SENDER

@@ -23,6 +23,7 @@ from quorate.net.peer.handshake import parse_probe_reply
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.shared_secret_auth import ServerAuthenticator, SharedSecret
 from quorate.node.replication.messages import Payload, PayloadCodec
+from tests.support.deadlines import scaled
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 from tests.support.net.socket_peers import free_ports
 
@@ -106,7 +107,7 @@ def assert_refused(old: Path, command: str) -> None:
         cwd=old,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=scaled(120),
         check=False,
     )
     assert result.returncode and re.search(REFUSAL, result.stderr) and "Traceback" not in result.stderr, result.stderr

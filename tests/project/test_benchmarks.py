@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.processes, pytest.mark.needs("cc"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.needs("cc"), pytest.mark.timeout(scaled(300))]
 
 
 def run_benchmark(script: str, *arguments: str) -> str:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.paths import ROOT
 from tests.support.targets import summarize_skips
 
@@ -24,6 +26,18 @@ def test_signals():
     os.kill(os.getpid(), signal.SIGHUP)
     for name in ("INT", "HUP"):
         assert subprocess.run(["sh", "-c", f"kill -{name} $$"]).returncode < 0
+"""
+
+LEAVES_A_BUSY_CHILD = r"""
+import subprocess, sys
+
+def test_nothing(): ...
+
+def test_child():
+    global child
+    program = "import sys, time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\nsys.stdin.read()"
+    child = subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    child.stdout.readline()
 """
 
 
@@ -53,3 +67,15 @@ def test_skip_summary_is_short_and_counts_every_test() -> None:
     *lines, hint = summarize_skips(f"not installed: program {number % 20}\ndetails" for number in range(100))
     assert len(lines) <= 8 and "make peers" in hint
     assert sum(int(line.split()[0]) for line in lines) == 100
+
+
+def test_time_limit_is_scaled(tmp_path: Path) -> None:
+    source = "def test_limit(request): assert request.node.get_closest_marker('timeout').args == (750,)"
+    assert "1 passed" in run_pytest(tmp_path, source, 'QUORATE_TEST_TIME_SCALE=2.5 "$@" -p timeout')
+
+
+@pytest.mark.integration
+def test_recorded_cpu_time_includes_a_child_that_still_runs(tmp_path: Path) -> None:
+    run_pytest(tmp_path, LEAVES_A_BUSY_CHILD, '"$@" -p tests.support.durations --durations-file=costs.tsv')
+    _, (cpu_s, _, test), _ = (line.split("\t") for line in (tmp_path / "costs.tsv").read_text().splitlines())
+    assert test == "test_sample.py::test_child" and float(cpu_s) >= 0.2

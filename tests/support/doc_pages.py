@@ -4,7 +4,8 @@
 
 The page runs in an empty directory and a private network namespace, so its commands can use the default ports. A
 single-node server listens on ports 2379 and 2181, unless the page starts its own cluster with `quorate up`, `serve` or
-`node`. The first line of a code block determines what happens to it:
+`node`, or with doc_cluster.sh, or runs only the laboratory's commands. The first line of a code block determines what
+happens to it:
 
     # NAME.EXT      The block is written to that file. Files named `test_*.py` are run with pytest at the end.
                     JSON has no comments, so name such a file with `title="NAME.json"` in the opening fence.
@@ -30,6 +31,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
 import os
 import re
 import socket
@@ -43,6 +45,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import quorate
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT
 
@@ -55,7 +58,10 @@ FILE_NAME: Final = re.compile(r"# ((?:[\w.-]+/)*[\w-]+\.\w+)\n")
 JSON_TITLE: Final = re.compile(r'title="([\w-]+\.json)"')
 COMMAND: Final = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 PRINT_WITH_OUTPUT: Final = re.compile(r"^\s*print\(.*\) +# (.*)$")
-STARTS_CLUSTER: Final = re.compile(r"quorate (up|serve|node)\b")
+STARTS_CLUSTER: Final = re.compile(r"quorate (up|serve|node)\b|doc_cluster\.sh")
+LABORATORY_COMMAND: Final = re.compile(r"quorate (lab|demo|exercise|simulate|check|compare|availability)\b")
+UNUSED_PYTEST_PLUGINS: Final = ("anyio", "hypothesispytest", "pytest_cov", "schemathesis", "xdist", "xdist.looponfail")
+"""The plugins in this project's environment that a reader does not need. Importing them takes seconds."""
 NUMBER: Final = re.compile(r"\b[0-9a-f]{8,}\b|\d+(?:[.,]\d+)*")
 BLOCK_DIRECTIVES: Final = ("background", "fails", "numbers vary", "skip")
 NEW_NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc")
@@ -115,6 +121,15 @@ class Page:
                 continue
             self.blocks.append(block)
             pending = set()
+
+    @property
+    def needs_server(self) -> bool:
+        """Whether the examples may expect a server that the page does not start."""
+        blocks = [block for block in self.blocks if block.is_runnable]
+        commands = [command for block in blocks for command, _ in block.commands()]
+        if any(map(STARTS_CLUSTER.search, commands)):
+            return False
+        return any(block.language == "python" for block in blocks) or not all(map(LABORATORY_COMMAND.match, commands))
 
 
 def output_matches(expected: str, actual: str, *, numbers_vary: bool = False) -> bool:
@@ -227,8 +242,10 @@ def run_page(page: Page, directory: Path) -> None:
         (directory / name).symlink_to(ROOT / name)
     os.environ.update(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", PYTHONUNBUFFERED="1")
     os.environ["ETCDCTL_DIAL_TIMEOUT"] = "20s"  # On a busy machine, a login can take longer than the default of 2 s.
-    commands = [command for block in page.blocks if block.is_runnable for command, _ in block.commands()]
-    if not any(map(STARTS_CLUSTER.search, commands)):
+    # Quorate has a pytest plugin, so pytest would rewrite the assertions of all its modules.
+    os.environ["PYTEST_ADDOPTS"] = " ".join(["--assert=plain", *(f"-p no:{name}" for name in UNUSED_PYTEST_PLUGINS)])
+    gc.set_threshold(25_000)  # as in a node
+    if page.needs_server:
         quorate.Server(port=2379, zookeeper_port=2181).start()
     PageRunner(page).run()
 
@@ -240,7 +257,7 @@ def run_isolated(path: Path) -> subprocess.CompletedProcess[str]:
         init = ["sh", "-c", '"$@"; exit $?', "sh"]
         command = [*NEW_NAMESPACES, *init, sys.executable, "-m", __spec__.name, str(path.absolute()), directory]
         return subprocess.run(
-            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240
+            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=scaled(240)
         )
 
 

@@ -12,12 +12,13 @@ import uvloop
 
 from quorate.lab.simulation.runtime.loop import SimulatedLoop
 from quorate.lab.simulation.runtime.scheduler import Simulation
+from tests.support.deadlines import scaled
 
 T = TypeVar("T")
 LoopFactory: TypeAlias = Callable[[], asyncio.AbstractEventLoop]
 
 LOCALHOST = "127.0.0.1"
-TIMEOUT_S = 30.0
+TIMEOUT_S = scaled(30.0)
 
 
 def simulated_loop() -> asyncio.AbstractEventLoop:

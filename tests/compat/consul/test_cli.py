@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.consul.cli import Cli
 from tests.support.consul.servers import SERVERS, background
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.programs import require_program
 
@@ -150,7 +151,7 @@ def test_acl(server: str, tmp_path: Path) -> None:
                 Cli(agent).command("acl bootstrap"), capture_output=True, text=True, check=False
             ).stdout
 
-        root = Cli(agent, field(eventually(bootstrap, "ACLs are bootstrapped", 20, every_s=0.2), "SecretID"))
+        root = Cli(agent, field(eventually(bootstrap, "ACLs are bootstrapped", scaled(20), every_s=0.2), "SecretID"))
         assert "no longer allowed" in root("acl bootstrap", code=1)
         policy = field(root("acl policy create -name=app -rules", 'key_prefix "app/" { policy = "write" }'), "ID")
         root("acl role create -name=apps -policy-name=app")

@@ -16,6 +16,7 @@ import pytest
 
 from quorate.net.port_reservation import PortReservation
 from tests.support.consul.servers import Agent, agent_of, background, quorate_server
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually
 from tests.support.programs import require_program
 
@@ -90,7 +91,10 @@ def test_haproxy_keeps_80_backends_in_service(agent: Agent, ports: PortReservati
     [stats_port] = ports.take(1)
 
     def show(subject: str) -> str:
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", stats_port), 60) as connection:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection(("127.0.0.1", stats_port), scaled(60)) as connection,
+        ):
             connection.sendall(f"show {subject}\n".encode())
             return b"".join(iter(lambda: connection.recv(65536), b"")).decode()
         return ""

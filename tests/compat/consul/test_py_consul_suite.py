@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.etcd.python_etcd3 import parse_outcomes
 from tests.support.paths import ROOT
 from tests.support.programs import require_modules
@@ -36,7 +37,7 @@ OUT_OF_SCOPE = {
     "TestOperator.test_autopilot_configuration": "CleanupDeadServers: Quorate never removes a member by itself",
 }
 """Maps each test that passes only on Consul to the feature that it needs."""
-TIMEOUT_S = 1200
+TIMEOUT_S = scaled(1200)
 
 pytestmark = [
     pytest.mark.processes,

@@ -7,6 +7,7 @@ import functools
 import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.etcdctl_sessions import RunningCommand, Session, compare, start_sessions
 from tests.support.etcd.servers import EtcdApiCluster, etcdctl
@@ -466,7 +467,7 @@ def test_error_messages_match_etcd(sessions: list[Session]) -> None:
 
 @pytest.mark.soak
 def test_check_perf(quorate: EtcdApiCluster) -> None:
-    result = etcdctl(quorate.endpoints, "check", "perf", "--load=s", timeout_s=180)
+    result = etcdctl(quorate.endpoints, "check", "perf", "--load=s", timeout_s=scaled(180))
     assert result.returncode == 0, result.stdout + result.stderr
     passed = [line for line in result.stdout.splitlines() if line.startswith("PASS")]
     assert passed and "FAIL" not in result.stdout, result.stdout

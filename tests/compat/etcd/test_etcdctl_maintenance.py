@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.etcd.etcdctl_sessions import Session, compare
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, etcdctl
 from tests.support.fixtures.client_servers import etcd_35
@@ -113,7 +114,7 @@ def test_check_datascale(tmp_path: Path) -> None:
     """`etcdctl check datascale` puts 10,000 keys and reads the memory usage from /metrics."""
     etcdctl_path = str(etcd_35().with_name("etcdctl"))
     with Quorate(tmp_path) as quorate:
-        result = etcdctl(quorate.endpoints, "check", "datascale", program=etcdctl_path, timeout_s=120)
+        result = etcdctl(quorate.endpoints, "check", "datascale", program=etcdctl_path, timeout_s=scaled(120))
     assert "PASS: Approximate system memory used" in result.stdout, result.stdout + result.stderr
 
 

@@ -20,6 +20,7 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import MAX_UNCHUNKED_BYTES
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.differential import REVISION_FIELDS
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
@@ -323,16 +324,16 @@ def test_one_tls_port_serves_grpc_http1_and_http2(tmp_path: Path) -> None:
         server, ca = endpoint_of(frontends), tmp_path / "ca.pem"
         with grpc.secure_channel(server, grpc.ssl_channel_credentials(ca.read_bytes())) as channel:
             put: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/etcdserverpb.KV/Put")
-            put(b"\x0a\x01a\x12\x01b", timeout=20)
+            put(b"\x0a\x01a\x12\x01b", timeout=scaled(20))
         context = ssl.create_default_context(cafile=str(ca))
         context.set_alpn_protocols(["http/1.1"])
-        client = HTTPSConnection(server, timeout=20, context=context)
+        client = HTTPSConnection(server, timeout=scaled(20), context=context)
         assert b'"value":"Yg=="' in send_request(server, RANGE, '{"key":"YQ=="}', client).read()
         client.close()
         require_program("curl")
         curl = ["curl", "-sS", "--max-time", "20", "--cacert", str(ca), "-w", " by HTTP/%{http_version}"]
         command = [*curl, f"https://{server}{RANGE}", "-d", '{"key":"YQ=="}']
-        result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=scaled(30), check=False)
         assert '"value":"Yg=="' in result.stdout and result.stdout.endswith("by HTTP/2"), result
 
 

@@ -16,13 +16,14 @@ from typing import Any
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.e2e.kubernetes import TIMEOUT_S, ApiError, ApiServer
 from tests.support.etcd.json_client import fetch
 from tests.support.fixtures.process_cluster import CLUSTERS
 from tests.support.programs import require_program
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(scaled(1200))]
 
 SETTINGS = {"timing": {"election_timeout_ms": 3_000}}
 """The election timeout is long because the API server competes with the nodes for CPU time."""

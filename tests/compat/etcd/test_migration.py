@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from quorate.cli.main import main
 from quorate.cli.ops.migration.etcd_snapshot import load_etcd_file
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, etcdctl, running_etcdctl
 from tests.support.fixtures.client_servers import etcd_35
@@ -41,7 +42,7 @@ def run(*command: str | Path) -> str:
 def call_unary(server: EtcdApiCluster, method: str, request: Any, response_type: Any) -> Any:
     with grpc.insecure_channel(server.endpoints[0]) as channel:
         call: Any = channel.unary_unary(method, response_deserializer=response_type.FromString)
-        return call(request.SerializeToString(), timeout=20, wait_for_ready=True)
+        return call(request.SerializeToString(), timeout=scaled(20), wait_for_ready=True)
 
 
 def read_state(server: EtcdApiCluster) -> tuple[int, int, list[pb.KeyValue], set[int], list[str], list[pb.Permission]]:

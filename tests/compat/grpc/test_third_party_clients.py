@@ -17,11 +17,12 @@ import pytest
 from quorate.net.grpc.api import Call, Method, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.status import Code
+from tests.support.deadlines import scaled
 from tests.support.net.grpc_echo_service import TIMEOUT_S, EchoService, ServerThread
 from tests.support.programs import report_missing, require_program
 
 GRPC_JS = "@grpc/grpc-js@1"
-NPM_TIMEOUT_S = 60.0
+NPM_TIMEOUT_S = scaled(60.0)
 
 
 @pytest.fixture

@@ -42,6 +42,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from tests.support.deadlines import scaled
 from tests.support.marks import soak
 from tests.support.zookeeper.frontend_cluster import Cluster
 from tests.support.zookeeper.raw_client import RawClient, sasl_response
@@ -355,7 +356,7 @@ async def collect_responses(endpoint: str, requests: list[Request]) -> list[Resp
     return responses
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(scaled(900))
 @pytest.mark.parametrize("seeds", [range(30), *soak(range(30, 150))])
 def test_responses_match_real_zookeeper(zookeeper: str, seeds: range) -> None:
     policy = AuthPolicy(ZooKeeperConfig(super_digest=SUPER_DIGEST), {SASL_USER: SASL_PASSWORD}.get, random.Random(0))

@@ -17,6 +17,7 @@ from kazoo.exceptions import LockTimeout, NodeExistsError, NoNodeError, RolledBa
 from kazoo.protocol.states import KazooState
 from kazoo.security import make_digest_acl
 
+from tests.support.deadlines import scaled
 from tests.support.zookeeper.frontend_cluster import ClusterThread
 
 Connect = Callable[..., Any]
@@ -36,7 +37,7 @@ def connect(cluster_thread: ClusterThread) -> Iterator[Connect]:
         def start(node: int | None = None, timeout: float = 4.0) -> Any:
             hosts = cluster_thread.hosts if node is None else cluster_thread.cluster.endpoints[node]
             client = KazooClient(hosts=hosts, timeout=timeout)
-            client.start(timeout=10)
+            client.start(timeout=scaled(10))
             stack.callback(client.close)
             stack.callback(client.stop)
             return client
@@ -116,19 +117,19 @@ def test_lock_is_exclusive_and_every_contender_acquires_it(connect: Connect) -> 
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(scaled(30))
     assert max_holders == 1
     assert sorted(entered) == sorted(list(range(4)) * 5)
 
 
 def test_lock_is_released_when_its_holder_stops(connect: Connect) -> None:
     holder, waiter = connect(0), connect(1)
-    assert holder.Lock("/lock").acquire(timeout=5)
+    assert holder.Lock("/lock").acquire(timeout=scaled(5))
     lock = waiter.Lock("/lock")
     with pytest.raises(LockTimeout):
         lock.acquire(timeout=0.2)
     holder.stop()
-    assert lock.acquire(timeout=5)
+    assert lock.acquire(timeout=scaled(5))
 
 
 def test_every_candidate_is_elected_once(connect: Connect) -> None:
@@ -145,7 +146,7 @@ def test_every_candidate_is_elected_once(connect: Connect) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(scaled(30))
     assert sorted(leaders) == [0, 1, 2]
 
 
@@ -161,7 +162,7 @@ def test_concurrent_counter_increments_are_not_lost(connect: Connect) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(scaled(30))
     clients[0].sync("/counter")
     assert clients[0].Counter("/counter").value == 60
 
@@ -222,4 +223,4 @@ def test_queue_and_barrier_recipes_work(connect: Connect) -> None:
     barrier.create()
     assert not barrier.wait(0.1)
     barrier.remove()
-    assert barrier.wait(5)
+    assert barrier.wait(scaled(5))

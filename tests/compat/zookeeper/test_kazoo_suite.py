@@ -10,10 +10,11 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
 from tests.support.programs import require_modules
 
-TIMEOUT_S = 1200
+TIMEOUT_S = scaled(1200)
 EXPECTED_SKIPS = {"Kerberos support not available.", "Test Kerberos environ not setup."}
 
 pytestmark = [

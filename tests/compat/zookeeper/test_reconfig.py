@@ -22,6 +22,7 @@ from kazoo.security import OPEN_ACL_UNSAFE
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.protocol import PING_XID, Op
 from quorate.node.config.address import Address
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster, Node, eventually, pause, succeed
 from tests.support.e2e.raw_zookeeper_client import RawClient, buffer, frame, get_data_body, request_body
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -78,7 +79,7 @@ def test_observer_that_never_starts_is_added_and_removed(make_cluster: MakeClust
     added, read = client.reconfig_async(joining, None, None, version_of(before)), client.get_async(CONFIG)
     assert lines_of(added.get()[0]) == [line_of(node), joining]
     assert read.get() == added.get()
-    assert changed.wait(10)
+    assert changed.wait(scaled(10))
     assert lines_of(client.reconfig(None, None, line_of(node))[0]) == [line_of(node)]
 
     def audited_outcomes() -> list[str]:

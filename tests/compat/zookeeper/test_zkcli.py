@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.zookeeper.jvm import JVM_OPTIONS
 from tests.support.zookeeper.reference_server import SUPER_CREDENTIALS, SUPER_DIGEST, reference_servers
@@ -47,7 +48,7 @@ def run_zkcli(endpoint: str, commands: list[str]) -> str:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=120,
+        timeout=scaled(120),
         check=False,
     )
     return result.stdout

@@ -14,6 +14,7 @@ from quorate.services.registry import SERVICES
 from quorate.storage.backup import snapshot_reader
 from tests.support.conformance.driver import Client, Refused, StartDriver
 from tests.support.conformance.drivers import running_drivers
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.small_disks import SmallDisk, mounted_disk
 
@@ -125,7 +126,7 @@ def test_follower_that_filled_up_first_recovers_after_deletions(disk: SmallDisk,
             status = follower.status()
             return status is not None and not status.disk_full and status.applied_index >= index
 
-        eventually(has_recovered, "the follower has recovered", within_s=60)
+        eventually(has_recovered, "the follower has recovered", within_s=scaled(60))
         follower.kill()
         driver.cluster.start_node(follower)
         eventually(has_recovered, "the follower has restarted from its files")

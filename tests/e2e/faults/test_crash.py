@@ -15,6 +15,7 @@ import time
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, writing_in_background
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, pause
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -24,7 +25,7 @@ SEED = int(os.environ.get("QUORATE_CRASH_SEED", random.randrange(1 << 32)))
 PHASE_SECONDS = 5.0
 WRITERS = 4
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(4 * CRASH_SECONDS + 240)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(scaled(4 * CRASH_SECONDS + 240))]
 
 
 def kill_random_nodes(cluster: Cluster, rng: random.Random, seconds: float) -> int:

@@ -17,6 +17,7 @@ from kazoo.exceptions import ConnectionLoss, SystemZookeeperError
 
 from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
 from quorate.storage.wal.segments import iter_blocks
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
 from tests.support.e2e.small_disks import SmallDisk, mounted_disk
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -29,7 +30,7 @@ EXIT_CORRUPT_DATA, EXIT_WRONG_CONFIGURATION = 74, 78
 def create_znodes(client: Any, name: str, count: int) -> None:
     """Create `count` znodes of 500 bytes each."""
     for result in [client.create_async(f"/{name}-{i:04d}", b"x" * 500) for i in range(count)]:
-        result.get(60)
+        result.get(scaled(60))
 
 
 def flip_byte(path: Path, offset: int) -> None:
@@ -421,7 +422,9 @@ def test_full_disk_recovers_after_deletions_in_a_service_that_did_not_fill_it(
 
         def send(method: str, listener: str, path: str, body: bytes | None = None) -> None:
             url, headers = f"http://{node.config.listen[listener]}{path}", {"content-type": "application/json"}
-            urllib.request.urlopen(urllib.request.Request(url, body, headers, method=method), timeout=60).close()
+            urllib.request.urlopen(
+                urllib.request.Request(url, body, headers, method=method), timeout=scaled(60)
+            ).close()
 
         def can_create() -> bool:
             with contextlib.suppress(SystemZookeeperError):

@@ -27,6 +27,7 @@ from quorate.consensus.raft.messages import AppendEntriesResponse, RequestVote, 
 from quorate.consensus.zab import hard_state as zab_state
 from quorate.consensus.zab import messages as zab
 from quorate.storage.wal.format import RECORDS_BLOCK, SEGMENT_HEADER_BYTES, BlockBuilder
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster
 from tests.support.e2e.durability_checker import DurabilityReport, TrackedWrites, check_trace
 from tests.support.e2e.durability_claims import REQUIRED_CLAIM_KINDS
@@ -65,9 +66,9 @@ def write_on_all(cluster: Cluster, zxids: dict[bytes, int]) -> None:
             client.get_async("/traced")
         if len(sets) % 7 < 3:
             # Sometimes wait for a write, so that not every sync covers a large batch.
-            sets[-1][1].get(60)
+            sets[-1][1].get(scaled(60))
     for marker, result in sets:
-        zxids[marker] = result.get(60).mzxid
+        zxids[marker] = result.get(scaled(60)).mzxid
     for client in clients:
         client.stop()
 

@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster, Node, eventually
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -44,7 +45,7 @@ class Client:
         call: grpc.UnaryUnaryMultiCallable[Message, M] = self.channel.unary_unary(
             method, request_serializer=lambda r: r.SerializeToString(), response_deserializer=response_type.FromString
         )
-        return call.future(request, timeout=30, wait_for_ready=True)
+        return call.future(request, timeout=scaled(30), wait_for_ready=True)
 
     def put(self, key: str) -> grpc.Future[pb.PutResponse]:
         return self.start_call(PUT, pb.PutRequest(key=key.encode()), pb.PutResponse)
@@ -63,7 +64,7 @@ class Client:
 
 def error_message(future: grpc.Future[Any]) -> str:
     """Wait for a call and return its error message, or "" if it succeeded."""
-    error = future.exception(timeout=60)
+    error = future.exception(timeout=scaled(60))
     assert error is None or isinstance(error, grpc.RpcError)
     return "" if error is None else error.details() or ""
 

@@ -12,6 +12,7 @@ import time
 import pytest
 from kazoo.exceptions import ConnectionLoss
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, eventually, pause, running
 from tests.support.e2e.raw_zookeeper_client import EPHEMERAL, RawClient, create_body, get_data_body
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -24,7 +25,7 @@ NO_NODE, SESSION_MOVED = -101, -118
 def quorate_status(cluster: Cluster, node: int, *options: str) -> subprocess.CompletedProcess[str]:
     endpoint = str(cluster.nodes[node].config.listen.admin)
     command = [sys.executable, "-m", "quorate", "status", "--endpoint", endpoint, *options]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(command, capture_output=True, text=True, timeout=scaled(60), check=False)
 
 
 def test_nodes_stop_cleanly_on_signal_and_keep_their_data(cluster: Cluster) -> None:
@@ -93,7 +94,7 @@ def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeClust
     assert lagging.stop() == 0
     missed_from = client.get("/before")[1].mzxid
     for result in [client.create_async(f"/missed-{i:04d}", b"x" * 1000) for i in range(600)]:
-        result.get(60)
+        result.get(scaled(60))
     client.delete("/before")
     eventually(
         lambda: all(node.require_status().snapshot_index > 0 for node in cluster.nodes if node.is_running()),
@@ -178,7 +179,7 @@ def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> Non
         leader.kill()
         killed_s = time.monotonic()
     # The client disconnects without closing its session, as if it had crashed.
-    assert expired.wait(60), "the session of the disconnected client did not expire"
+    assert expired.wait(scaled(60)), "the session of the disconnected client did not expire"
     elapsed_s = time.monotonic() - killed_s
     assert elapsed_s > 2.5, f"the session of 3 s ended after {elapsed_s:.1f} s"
     assert watcher.retry(watcher.exists, "/dying") is None

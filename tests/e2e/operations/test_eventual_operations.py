@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cart_cluster import (
     CODE,
     EMPTY,
@@ -33,7 +34,7 @@ KEYS = [f"c{number}" for number in range(40)]
 
 
 def get_text(node: Node, path: str) -> str:
-    with urllib.request.urlopen(f"http://{node.config.listen.admin}{path}", timeout=10) as response:
+    with urllib.request.urlopen(f"http://{node.config.listen.admin}{path}", timeout=scaled(10)) as response:
         return str(response.read().decode())
 
 

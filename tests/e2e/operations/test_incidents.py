@@ -27,11 +27,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually, pause, quorate, running, succeed
 from tests.support.e2e.monitored_cluster import NODES, SERVICES, TIMEOUT_S, MonitoredCluster, encode
 from tests.support.fixtures.process_cluster import CLUSTERS
 
-pytestmark = [pytest.mark.processes, pytest.mark.needs("prometheus", "cc"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.needs("prometheus", "cc"), pytest.mark.timeout(scaled(600))]
 
 wait = partial(eventually, within_s=TIMEOUT_S, every_s=0.3)
 

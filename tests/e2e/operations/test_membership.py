@@ -20,6 +20,7 @@ import pytest
 from quorate.common.runtime.framing import FrameEncoder
 from quorate.net.peer.handshake import WIRE_VERSION
 from quorate.net.peer.handshake_messages import HelloReject, NodeInfo, RejectionCode
+from tests.support.deadlines import scaled
 from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, writing_in_background
 from tests.support.e2e.cluster import READY_TIMEOUT_S, SMALL_STORAGE, Cluster, Node, eventually, fail, pause, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -30,7 +31,7 @@ WRITERS = 2
 WINDOW = 4
 PAUSE_S = 0.005
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(4 * EXTRA_SECONDS + 300)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(scaled(4 * EXTRA_SECONDS + 300))]
 
 
 # --- under load and kill -9 ----------------------------------------------------------------------
@@ -229,7 +230,7 @@ def fake_peer(frame: bytes) -> Iterator[str]:
             while True:
                 connection, _ = listener.accept()
                 with connection, contextlib.suppress(OSError):
-                    connection.settimeout(10)
+                    connection.settimeout(scaled(10))
                     connection.recv(1 << 16)
                     connection.sendall(frame)
 

@@ -11,6 +11,7 @@ import httpx
 import pytest
 from kazoo.exceptions import KazooException
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster, eventually, fail, running, succeed
 from tests.support.e2e.rolling_restart import CounterClient, restart, wait_for_increments
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -91,7 +92,7 @@ def test_forwarded_transfer_moves_groups_with_different_leaders(stable_cluster: 
     def transfer(service: str | None, target: int, **options: bool) -> bool:
         body = {"service": service, "node": target, "forward": True, **options}
         url = f"http://{stable_cluster.node(2).config.listen.admin}/transfer"
-        return bool(httpx.post(url, json=body, timeout=30).json()["done"])
+        return bool(httpx.post(url, json=body, timeout=scaled(30)).json()["done"])
 
     def leaders() -> dict[str, int]:
         return {group["service"]: group["leader"] for group in stable_cluster.node(2).require_status().raw["groups"]}

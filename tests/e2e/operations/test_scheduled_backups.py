@@ -22,6 +22,7 @@ import pytest
 from quorate.net.port_reservation import PortReservation
 from quorate.node.backup.destination import Job, run_job
 from quorate.storage.backup import BackupEncoder, BackupHeader, BackupReceiver
+from tests.support.deadlines import scaled
 from tests.support.deploy_metrics import DEPLOY
 from tests.support.e2e.cluster import Cluster, Node, eventually, fail, pause, quorate, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -121,7 +122,7 @@ def assert_alerts(cluster: Cluster, expected: tuple[str, ...]) -> None:
     """
     series = []
     for node in filter(Node.is_running, cluster.nodes):
-        with urllib.request.urlopen(f"http://{node.config.listen.admin}/metrics", timeout=10) as response:
+        with urllib.request.urlopen(f"http://{node.config.listen.admin}/metrics", timeout=scaled(10)) as response:
             lines = [line for line in response.read().decode().splitlines() if line.startswith("quorate_backup_")]
         for name, text in map(str.split, lines):
             values = f"{float(text) - (time.time() if name.endswith('timestamp_seconds') else 0):.0f}+0x15"
@@ -140,7 +141,7 @@ def read_tree(cluster: Cluster) -> dict[str, object]:
     return {name: client.get(f"/data/{name}") for name in client.get_children("/data")}
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(scaled(600))
 def test_backup_in_s3_is_restored_and_outlives_an_outage(make_cluster: MakeCluster, seaweed: Seaweed) -> None:
     section = {"destination": "s3://backups/a", "s3_endpoint": seaweed.endpoint, "interval_s": 3, "keep": 2}
     settings, endpoint = {"backup": section | {"timeout_s": 20}}, ("--s3-endpoint", seaweed.endpoint)

@@ -15,6 +15,7 @@ import pytest
 
 import quorate
 from quorate.objects.protocol.slots import key_slot
+from tests.support.deadlines import scaled
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import LOAD_PAUSE_S, READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
 from tests.support.e2e.cluster import quorate as run_quorate
@@ -221,7 +222,7 @@ def add_data_nodes(cluster: Cluster, numbers: range) -> None:
     eventually(is_balanced, "every node has its share", CHANGE_TIMEOUT_S, 0.5)
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(scaled(900))
 @pytest.mark.parametrize(("size", "shards"), [(7, 4), *soak((15, 20))])
 def test_data_nodes_join_leave_and_serve_without_the_core_nodes(
     make_cluster: MakeCluster, tmp_path: Path, size: int, shards: int

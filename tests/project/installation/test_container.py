@@ -10,6 +10,7 @@ import pytest
 
 import quorate
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.installation.container_builder import build_image
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
@@ -29,7 +30,7 @@ etcd = "127.0.0.1:{}"
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.timeout(3000)
+@pytest.mark.timeout(scaled(3000))
 def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
     require_program("mmdebstrap")
     if os.geteuid() != 0:
@@ -44,11 +45,11 @@ def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
     (image.root / "etc/quorate/node.toml").write_text(CONFIG_TEMPLATE.format(peer, admin, etcd))
     node = subprocess.Popen(image.wrap_command([*image.entrypoint, *image.command]))
     try:
-        with quorate.Client(f"127.0.0.1:{etcd}", timeout=60) as client:
+        with quorate.Client(f"127.0.0.1:{etcd}", timeout=scaled(60)) as client:
             client.put("greeting", "hello")
             assert client.get("greeting") is not None
     finally:
         node.terminate()
-        exit_code = node.wait(60)
+        exit_code = node.wait(scaled(60))
         ports.release()
     assert exit_code == 0

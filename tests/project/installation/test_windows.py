@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.deadlines import scaled
 from tests.support.installation.resolver import uv_pip
 from tests.support.paths import ROOT
 from tests.support.programs import report_missing
@@ -56,7 +57,7 @@ def test_supported_features_work_without_posix(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.needs("micromamba")
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(scaled(1800))
 def test_supported_features_work_under_wine(tmp_path: Path) -> None:
     wine = shutil.which("wine") or report_missing("wine (run `make wine`)")
     prefix = tmp_path / "python"

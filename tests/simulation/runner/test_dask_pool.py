@@ -25,6 +25,7 @@ from quorate.lab.simulation.runner.code_identity import code_identity
 from quorate.lab.simulation.runner.dask_pool import ClusterError, DaskPool
 from quorate.lab.simulation.runner.process_pool import HANG
 from quorate.lab.simulation.runtime.plan import Plan
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import run_nondeterministic, run_passing, run_spinning
@@ -43,7 +44,9 @@ class DaskCluster:
     def start_scheduler(self) -> None:
         file = self._directory / "scheduler.json"
         self._start("scheduler", "--port", "0", "--dashboard-address", ":0", "--scheduler-file", str(file))
-        eventually(lambda: file.exists() and file.read_text().rstrip().endswith("}"), "the scheduler has started", 120)
+        eventually(
+            lambda: file.exists() and file.read_text().rstrip().endswith("}"), "the scheduler has started", scaled(120)
+        )
         self.address = json.loads(file.read_text())["address"]
 
     def start_worker(self, *options: str, source: Path = PACKAGE_DIR.parent) -> subprocess.Popen[bytes]:
@@ -108,7 +111,7 @@ def test_unreachable_scheduler_is_explained(monkeypatch: pytest.MonkeyPatch, add
 def test_command_exits_after_a_malformed_address(address: str) -> None:
     pytest.importorskip("distributed")
     command = [sys.executable, "-m", "quorate", "simulate", "--scheduler", address]
-    assert subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 69
+    assert subprocess.run(command, capture_output=True, timeout=scaled(60), check=False).returncode == 69
 
 
 @pytest.mark.integration
@@ -131,13 +134,13 @@ def test_campaign_with_interruption_and_killed_worker_equals_local_one(cluster: 
         return journal.read_bytes().count(b"\n") - 1 if journal.exists() else 0
 
     campaign = start_campaign("--scheduler", cluster.address, "--resume", str(journal))
-    eventually(lambda: finished_runs() >= 2, "two runs have finished", 120)
+    eventually(lambda: finished_runs() >= 2, "two runs have finished", scaled(120))
     campaign.send_signal(signal.SIGINT)
     assert results_of(campaign, 130)["interrupted"]
     runs_before = finished_runs()
 
     campaign = start_campaign("--scheduler", cluster.address, "--resume", str(journal))
-    eventually(lambda: finished_runs() > runs_before, "another run has finished", 120)
+    eventually(lambda: finished_runs() > runs_before, "another run has finished", scaled(120))
     victim.kill()
     assert finished_runs() < 9, "the campaign ended too early to test anything"
     assert results_of(campaign) == expected

@@ -22,6 +22,7 @@ from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, requir
 from quorate.lab.simulation.runtime.plan import Injection, Plan
 from quorate.lab.simulation.workloads.registry import SERVICES
 from quorate.node.replication.group import ReplicatedGroup
+from tests.support.deadlines import scaled
 
 SHORT = PlanOptions(duration_s=10.0)
 
@@ -57,7 +58,7 @@ def test_runs_are_deterministic(service: str) -> None:
 def run_cli_campaign(*options: str) -> Any:
     """Run a campaign that must pass, and return its JSON report."""
     command = [sys.executable, "-m", "quorate", "simulate", *options, "--json"]
-    process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
+    process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=scaled(280))
     assert process.returncode == 0, process.stdout + process.stderr
     return json.loads(process.stdout)
 

@@ -23,7 +23,9 @@ import pytest
 from django.conf import settings
 from django.db import connection
 
-TIMEOUT_S = 60
+from tests.support.deadlines import scaled
+
+TIMEOUT_S = scaled(60)
 
 
 class Visits(quorate.Object):

@@ -10,8 +10,9 @@ from random import Random
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.net.wire.etcd.etcd_pb2 import LeaseLeasesRequest, LeaseRevokeRequest
+from tests.support.deadlines import scaled
 
-TIMEOUT_S = 20
+TIMEOUT_S = scaled(20)
 
 
 async def revoke_all_sessions(address: str) -> None:

@@ -27,6 +27,7 @@ import pytest
 
 from tests.support.consul.random_requests import UNKNOWN_ID, Request, catalog_operation, get
 from tests.support.consul.servers import Agent, Response, receive
+from tests.support.deadlines import scaled
 
 _REWORDED = re.compile(
     r"$|Request decode failed: |Failed to parse body: |Request body\(|Conflicting flags: |Transaction contains too many"
@@ -133,7 +134,7 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
 }
 """Maps each intended difference to a predicate of the request, Consul's outcome and Quorate's outcome."""
 
-_WAKE_TIMEOUT_S = 10
+_WAKE_TIMEOUT_S = scaled(10)
 _HEADERS = ("X-Consul-Index", "X-Consul-KnownLeader", "X-Consul-LastContact")
 _OPAQUE_FIELDS = ("ContentHash", "Hash", "CreateTime")
 _UNORDERED = re.compile(r"session/(list|node)|acl/(policies|roles|tokens)")

@@ -33,9 +33,10 @@ from quorate.__main__ import runs_node
 from quorate.net.port_reservation import PortReservation
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.services.registry import listeners_of
+from tests.support.deadlines import scaled
 from tests.support.e2e import fork_server
 
-READY_TIMEOUT_S = 60.0
+READY_TIMEOUT_S = scaled(60.0)
 """Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
 
 LOAD_PAUSE_S = 0.02
@@ -189,7 +190,7 @@ class Node:
             self.process.terminate()
         # A wrapped node exits because its pipe was closed, and the wrapper exits with it.
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self.process.wait(10)
+            self.process.wait(scaled(10))
         self.process.kill()
         self.process.wait()
 
@@ -199,7 +200,7 @@ class Node:
         if (tokens := self.config.admin.operator_token_file) is not None:
             request.add_header("authorization", f"Bearer {tokens.read_text().split()[-1]}")
         try:
-            with urllib.request.urlopen(request, timeout=5) as response:
+            with urllib.request.urlopen(request, timeout=scaled(5)) as response:
                 return json.load(response)
         except (OSError, HTTPException, ValueError):
             return None

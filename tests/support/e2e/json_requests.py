@@ -7,6 +7,7 @@ import urllib.error
 import urllib.request
 from typing import Any
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
 
@@ -17,7 +18,7 @@ def request_json(url: str, body: Any = None, **headers: str) -> Any:
 
     def attempt() -> bytes | None:
         try:
-            with urllib.request.urlopen(request, timeout=60) as response:
+            with urllib.request.urlopen(request, timeout=scaled(60)) as response:
                 return bytes(response.read())
         except urllib.error.HTTPError as error:
             return error.read()

@@ -16,10 +16,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 
-TIMEOUT_S: Final = 300.0
+TIMEOUT_S: Final = scaled(300.0)
 LOG_TAIL_CHARACTERS: Final = 6000
 
 

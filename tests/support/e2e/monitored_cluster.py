@@ -25,6 +25,7 @@ from quorate.common.security.ca import CertificateAuthority
 from quorate.net.wire.etcd.etcd_pb2 import HealthCheckResponse
 from quorate.node.config.config import render_config
 from quorate.node.config.security import TlsConfig
+from tests.support.deadlines import scaled
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import Cluster, close_client, eventually
 from tests.support.e2e.preload import FAULTY_DISK, build_library
@@ -32,7 +33,7 @@ from tests.support.e2e.prometheus import Prometheus
 
 NODES: Final = (0, 1, 2)
 SERVICES: Final = ("zookeeper", "etcd", "consul", "objects")
-TIMEOUT_S: Final = 120.0
+TIMEOUT_S: Final = scaled(120.0)
 REQUEST_TIMEOUT_S: Final = 5.0
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.deploy_metrics import DEPLOY
 from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
@@ -59,7 +60,7 @@ class Prometheus:
             assert self._process.poll() is None, "Prometheus has exited"
             url = f"http://{self._address}/api/v1/query?query={urllib.parse.quote(expression)}"
             try:
-                with urllib.request.urlopen(url, timeout=10) as response:
+                with urllib.request.urlopen(url, timeout=scaled(10)) as response:
                     return json.load(response)["data"]
             except OSError:
                 return None

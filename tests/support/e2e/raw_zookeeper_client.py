@@ -10,6 +10,7 @@ import struct
 from typing import Self
 
 from quorate.node.config.address import Address
+from tests.support.deadlines import scaled
 
 CREATE, GET_DATA = 1, 4
 EPHEMERAL = 1
@@ -48,7 +49,7 @@ class RawClient:
         self.socket = socket.socket()
         if receive_buffer_bytes is not None:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer_bytes)
-        self.socket.settimeout(60)
+        self.socket.settimeout(scaled(60))
         self.socket.connect(address)
         self.session = 0
         self.password = bytes(16)

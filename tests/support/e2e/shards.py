@@ -6,9 +6,10 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster, eventually, succeed
 
-CHANGE_TIMEOUT_S = 180.0
+CHANGE_TIMEOUT_S = scaled(180.0)
 
 
 def shard_list(cluster: Cluster) -> Mapping[str, Any]:

@@ -14,11 +14,12 @@ from typing import Any
 
 import yaml
 
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.e2e.containers import ENTRYPOINT, Container, ContainerSpec, Network
 from tests.support.programs import require_program
 
-TIMEOUT_S = 90.0
+TIMEOUT_S = scaled(90.0)
 
 
 def render(directory: Path) -> list[Any]:

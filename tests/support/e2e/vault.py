@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 
-TIMEOUT_S = 120
+TIMEOUT_S = scaled(120)
 
 
 class Vault:
@@ -45,7 +46,7 @@ class Vault:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"{self.url}/v1/{path}", data, {"X-Vault-Token": self.token})
         try:
-            with urllib.request.urlopen(request, timeout=30) as response:
+            with urllib.request.urlopen(request, timeout=scaled(30)) as response:
                 return json.load(response) if response.status == 200 else {"status": response.status}
         except (OSError, HTTPException):
             return None

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from tests.support.deadlines import scaled
 from tests.support.etcd.auth_client import method_for
 
 ResponseText: TypeAlias = str
@@ -31,8 +32,8 @@ REVISION_FIELDS = {
 }
 LEASE_FIELDS = {"lease", "ID"}
 IDENTITY_FIELDS = {"cluster_id", "member_id", "raft_term"}
-CALL_TIMEOUT_S = 10.0
-EVENT_TIMEOUT_S = 10.0
+CALL_TIMEOUT_S = scaled(10.0)
+EVENT_TIMEOUT_S = scaled(10.0)
 """How long watch events may take to arrive on a busy machine."""
 SHRINK_EVENT_TIMEOUT_S = 1.0
 SHRINK_TIMEOUT_S = 60.0

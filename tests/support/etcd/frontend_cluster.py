@@ -20,6 +20,7 @@ from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store.store import EtcdStore
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.fake_log import FakeGroup, FakeLog
 from tests.support.node.status_documents import group_status
@@ -170,7 +171,7 @@ class ClusterHarness:
         self._channels: dict[int, grpc.Channel] = {}
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(scaled(30))
 
     def run_on_loop(self, function: Callable[..., T], *values: Any) -> T:
         """Call `function` on the cluster's thread and return its result."""
@@ -211,7 +212,7 @@ class ClusterHarness:
         stub: grpc.UnaryUnaryMultiCallable[bytes, M] = self.channel(node).unary_unary(
             method, response_deserializer=response_type.FromString
         )
-        return stub.future(message, timeout=20, metadata=tuple(metadata.items()))
+        return stub.future(message, timeout=scaled(20), metadata=tuple(metadata.items()))
 
     def call(self, method: str, request: Message | bytes, response_type: type[M], node: int = 0, **metadata: str) -> M:
         """Make a unary call and return the response. Raises `grpc.RpcError` if the call fails."""
@@ -234,7 +235,7 @@ def running_frontends(size: int = 1, options: EtcdConfig | None = None, **config
         await cluster.start()
         return cluster
 
-    frontends = ClusterHarness(asyncio.run_coroutine_threadsafe(start(), loop).result(30), loop)
+    frontends = ClusterHarness(asyncio.run_coroutine_threadsafe(start(), loop).result(scaled(30)), loop)
     try:
         yield frontends
     finally:

@@ -18,10 +18,11 @@ from google.protobuf.message import Message
 from quorate.net.grpc.status import Code
 from quorate.services.etcd.gateway.gateway import HTTP_STATUS_BY_CODE
 from quorate.services.etcd.gateway.routes import make_routes
+from tests.support.deadlines import scaled
 from tests.support.etcd.auth_client import method_for
 from tests.support.etcd.differential import METHODS, Server
 
-CALL_TIMEOUT_S: Final = 20.0
+CALL_TIMEOUT_S: Final = scaled(20.0)
 PATHS: Final = {route.method: path for path, route in reversed([*make_routes().items()])}
 
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 import grpc
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from tests.support.deadlines import scaled
 from tests.support.etcd.frontend_cluster import ClusterHarness
 
 LEASE = "/etcdserverpb.Lease/"
@@ -52,7 +53,7 @@ class KeepAliveStream:
         Raises:
             grpc.RpcError: The call ended with an error.
         """
-        response = self._responses.get(timeout=20)
+        response = self._responses.get(timeout=scaled(20))
         if isinstance(response, grpc.RpcError):
             raise response
         return response

@@ -25,6 +25,7 @@ from pathlib import Path
 
 from quorate.node.config.address import Address
 from quorate.node.config.config import render_config
+from tests.support.deadlines import scaled
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment
 from tests.support.paths import DOCS
 
@@ -36,8 +37,8 @@ PINS = ("protobuf<3.21", "hypothesis<5", "pytest<8", "pytest-timeout", "tenacity
 tenacity.
 """
 CLIENT_PORT = 2379
-TEST_TIMEOUT_S = 120
-SUITE_TIMEOUT_S = 1200
+TEST_TIMEOUT_S = scaled(120)
+SUITE_TIMEOUT_S = scaled(1200)
 
 
 def prepare() -> tuple[Path, Path]:

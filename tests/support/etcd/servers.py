@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster, eventually
 from tests.support.programs import require_program
 
@@ -139,7 +140,7 @@ class Quorate:
 def is_healthy(endpoint: str) -> bool:
     """Return whether an etcd node can serve linearizable reads."""
     try:
-        with urllib.request.urlopen(f"http://{endpoint}/health", timeout=5) as response:
+        with urllib.request.urlopen(f"http://{endpoint}/health", timeout=scaled(5)) as response:
             return bool(json.load(response)["health"] == "true")
     except (OSError, HTTPException, ValueError):
         return False

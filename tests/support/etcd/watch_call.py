@@ -8,10 +8,11 @@ import threading
 import grpc
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from tests.support.deadlines import scaled
 from tests.support.etcd.frontend_cluster import ClusterHarness
 from tests.support.etcd.watch_harness import create_request, events_of
 
-TIMEOUT_S = 20
+TIMEOUT_S = scaled(20)
 
 
 class WatchCall:

@@ -24,6 +24,7 @@ from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import WatchManager
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.stream import WatchStream
+from tests.support.deadlines import scaled
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import make_authenticator
 
@@ -139,7 +140,7 @@ class WatchHarness:
         )
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        self._loop.run_until_complete(asyncio.wait_for(work, 5))
+        self._loop.run_until_complete(asyncio.wait_for(work, scaled(5)))
 
     def call_in_loop(self, action: Callable[[], object]) -> None:
         """Call `action` inside the event loop, without running additional iterations."""

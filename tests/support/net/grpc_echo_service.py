@@ -16,10 +16,11 @@ from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, U
 from quorate.net.grpc.framing import PREFIX_BYTES
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
+from tests.support.deadlines import scaled
 
 T = TypeVar("T")
 HOST = "127.0.0.1"
-TIMEOUT_S = 30.0
+TIMEOUT_S = scaled(30.0)
 """Timeout for every wait. A test that reaches it has failed."""
 
 

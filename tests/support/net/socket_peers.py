@@ -19,6 +19,7 @@ from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.input_scheduler import InputScheduler
+from tests.support.deadlines import scaled
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 
 HOST = "127.0.0.1"
@@ -74,7 +75,7 @@ class PeerEndpoint:
         await self.listener.stop()
 
     async def wait_for(self, *event: Any) -> None:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(scaled(10)):
             while event not in self.events:
                 self.event_recorded.clear()
                 await self.event_recorded.wait()

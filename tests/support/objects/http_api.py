@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import quorate
 from quorate.objects.model.reflection import MAX_STATE_BYTES
+from tests.support.deadlines import scaled
 
 
 class Empty(quorate.ObjectError):
@@ -55,7 +56,7 @@ class RawHttpClient:
     """Sends plain HTTP requests over one connection, as curl would."""
 
     def __init__(self, url: str) -> None:
-        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=30)
+        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=scaled(30))
 
     def request(
         self, method: str, path: str, body: str | None = None, **headers: str

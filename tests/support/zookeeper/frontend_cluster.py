@@ -17,6 +17,7 @@ from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.server.write_batcher import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.store import ZooKeeperStore
+from tests.support.deadlines import scaled
 from tests.support.fake_log import FakeGroup, FakeLog
 from tests.support.node.status_documents import group_status
 
@@ -131,7 +132,7 @@ class ClusterThread:
         return ",".join(self.cluster.endpoints)
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(scaled(30))
 
     def call(self, function: Callable[..., T], *args: Any) -> T:
         """Call `function` on the cluster's thread and return its result."""

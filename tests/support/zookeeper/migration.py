@@ -33,6 +33,7 @@ from quorate.net.wire.zookeeper.protocol import (
     pack_multi,
 )
 from quorate.services.zookeeper.store.store import ZooKeeperStore
+from tests.support.deadlines import scaled
 from tests.support.zookeeper.jvm import JVM_OPTIONS
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.reference_server import JAR
@@ -82,7 +83,7 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preal
 
 
 async def _wait_until_serving(endpoint: str, process: subprocess.Popen[bytes]) -> None:
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(scaled(60)):
         while True:
             assert process.poll() is None, "ZooKeeper did not start"
             with suppress(OSError):

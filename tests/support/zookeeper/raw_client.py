@@ -20,6 +20,7 @@ from quorate.net.wire.zookeeper.protocol import (
     SetData,
     WatcherEvent,
 )
+from tests.support.deadlines import scaled
 
 
 class RawClient:
@@ -90,7 +91,7 @@ class RawClient:
 
     async def frame(self) -> bytes:
         """Read the next frame. Raises `IncompleteReadError` if the connection is closed."""
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(scaled(60)):
             size = struct.unpack(">i", await self.reader.readexactly(4))[0]
             return await self.reader.readexactly(size)
 
@@ -170,7 +171,7 @@ async def sasl_response(raw: RawClient, user: str = "bob", password: str = "bob-
 async def send_command(endpoint: str, command: bytes) -> str:
     raw = await RawClient.dial(endpoint)
     raw.send_bytes(command)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(scaled(5)):
         return (await raw.reader.read(-1)).decode()
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from kazoo.security import make_digest_acl_credential
 
 from quorate.net.port_reservation import PortReservation
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.programs import require_program
 from tests.support.zookeeper.jvm import JVM_OPTIONS
@@ -66,8 +67,12 @@ def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
             stack.callback(processes[-1].wait)
             stack.callback(processes[-1].kill)
         for endpoint, process in zip(endpoints, processes, strict=True):
-            eventually(partial(_is_serving, endpoint, process), f"ZooKeeper serves {endpoint}", 120, every_s=0.1)
-        yield sorted(endpoints, key=lambda endpoint: b"Mode: leader" not in _server_report(endpoint, timeout_s=60))
+            eventually(
+                partial(_is_serving, endpoint, process), f"ZooKeeper serves {endpoint}", scaled(120), every_s=0.1
+            )
+        yield sorted(
+            endpoints, key=lambda endpoint: b"Mode: leader" not in _server_report(endpoint, timeout_s=scaled(60))
+        )
 
 
 def _start_server(java: str, directory: Path, server: int, settings: list[str]) -> subprocess.Popen[bytes]:

@@ -10,6 +10,7 @@ import pytest
 
 import quorate
 from quorate.client.cron import Cron
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
 DAY_S = 86_400
@@ -93,4 +94,4 @@ def test_waiting_client_outlasts_an_outage(caplog: pytest.LogCaptureFixture) -> 
         acquisition = pool.submit(schedule.acquire)
         eventually(lambda: "waits for the cluster" in caplog.text, "a failed request")
         server.start()
-        assert acquisition.result(60) and schedule.scheduled_at.day == 2
+        assert acquisition.result(scaled(60)) and schedule.scheduled_at.day == 2

@@ -18,6 +18,7 @@ from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.protocol.causal_token import ClientToken
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.objects.http import batches
+from tests.support.deadlines import scaled
 
 RELEASED = threading.Event()
 
@@ -81,7 +82,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Network:
 
 def run(server: quorate.Server, scenario: Callable[[quorate.AsyncObjects], Coroutine[Any, Any, Any]]) -> Any:
     async def main() -> Any:
-        async with quorate.AsyncObjects(server.objects, timeout=60) as bank:
+        async with quorate.AsyncObjects(server.objects, timeout=scaled(60)) as bank:
             return await scenario(bank)
 
     return asyncio.run(main())
@@ -200,7 +201,7 @@ def test_client_survives_the_cancellation_of_all_tasks(server: quorate.Server) -
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
             task.cancel()
         await reads
-        await asyncio.wait_for(asyncio.gather(*[bank.get(Account, "a") for _ in range(3)]), 60)
+        await asyncio.wait_for(asyncio.gather(*[bank.get(Account, "a") for _ in range(3)]), scaled(60))
 
     run(server, scenario)
 
@@ -225,7 +226,7 @@ def test_retries_cannot_leave_the_test_server(server: quorate.Server) -> None:
 
 def test_batch_cannot_multiply_the_work_for_a_large_token(server: quorate.Server) -> None:
     contexts = tuple(SlotContext(2 * n, 2 * n + 1, CausalContext({"a": (0, 1), "b": (0, 1)})) for n in range(2_048))
-    with httpx.Client(base_url=server.objects, timeout=60) as http:
+    with httpx.Client(base_url=server.objects, timeout=scaled(60)) as http:
         for count, status in (20, 200), (len(contexts), 429):
             headers = {"quorate-token": str(ClientToken(contexts=contexts[:count]))}
             body = [["POST", "/account/a/add", "", '{"amount": 1}']] * 32

@@ -16,6 +16,7 @@ from quorate import crdt
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.protocol.request_id import named_slot
 from quorate.objects.protocol.slots import key_slot
+from tests.support.deadlines import scaled
 
 
 class Overdrawn(quorate.ObjectError):
@@ -119,9 +120,9 @@ def test_write_in_flight_at_close_has_an_unknown_outcome(monkeypatch: pytest.Mon
         await asyncio.Event().wait()
 
     monkeypatch.setattr(HttpClient, "request", hang)
-    with ThreadPoolExecutor(1) as pool, quorate.Objects("127.0.0.1:1", timeout=60) as bank:
+    with ThreadPoolExecutor(1) as pool, quorate.Objects("127.0.0.1:1", timeout=scaled(60)) as bank:
         call = pool.submit(bank.call, Account.add, "closed", 1)
-        assert was_sent.wait(60)
+        assert was_sent.wait(scaled(60))
     assert isinstance(call.exception(), quorate.OutcomeUnknown)
 
 

@@ -9,6 +9,7 @@ from google.protobuf.message import Message
 
 import quorate
 from quorate.client.etcd.errors import OutcomeUnknown
+from tests.support.deadlines import scaled
 
 M = TypeVar("M", bound=Message)
 
@@ -33,7 +34,7 @@ async def run_all_reads(address: str) -> None:
             "counter": client.counter("a").value(),
             "holders": client.lock("a").holders(),
             "leader": client.election("a").leader(),
-            "barrier": client.barrier("a").wait(timeout=5),
+            "barrier": client.barrier("a").wait(timeout=scaled(5)),
             "instances": client.service("a").instances(),
             "counts": client.queue("a").counts(),
             "dead letters": client.queue("a").dead_letters(),

@@ -29,6 +29,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
+from tests.support.deadlines import scaled
 
 T = TypeVar("T")
 OPTIONS = HttpOptions(max_connections=4, max_body_bytes=100_000, keep_alive_s=5.0)
@@ -441,7 +442,7 @@ def test_client_that_sends_all_of_a_refused_body_gets_the_response(path: str, st
     """This uses real sockets, because closing one with unread input resets the connection."""
 
     def upload(port: int) -> int:
-        with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        with closing(HTTPConnection("127.0.0.1", port, timeout=scaled(60))) as connection:
             connection.request("PUT", path, bytes(8 << 20))
             return connection.getresponse().status
 

@@ -23,12 +23,13 @@ from quorate.common.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.net.tls import server
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
+from tests.support.deadlines import scaled
 from tests.support.event_loops import LoopFactory, run
 from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.raw_grpc_clients import until
 from tests.support.net.tls_echo_server import HOST, EchoProtocol, ann_client_context, serving
 
-TIMEOUT_S = 10
+TIMEOUT_S = scaled(10)
 
 
 @pytest.fixture(scope="module")

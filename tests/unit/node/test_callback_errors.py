@@ -14,8 +14,9 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.net.server.input_scheduler import SMALL_INPUT_BYTES
 from quorate.services.etcd.watch import WatchManager
 from quorate.services.zookeeper.server.connection import Connection
+from tests.support.deadlines import scaled
 
-TIMEOUT_S = 30
+TIMEOUT_S = scaled(30)
 WATCH_FROM_REVISION_1 = b'{"create_request": {"key": "YQ==", "start_revision": 1}}'
 
 

@@ -21,6 +21,7 @@ from quorate.net.http1.server import HttpConnection
 from quorate.net.http2.headers import encode_headers
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.testing.server import Server
+from tests.support.deadlines import scaled
 
 
 def frame(kind: int, flags: int, stream_id: int, body: bytes) -> bytes:
@@ -33,7 +34,7 @@ def raise_bug(*arguments: Any) -> None:
 
 def send_until_closed(address: str, data: bytes) -> None:
     host, _, port = address.rpartition(":")
-    with socket.create_connection((host, int(port)), timeout=10) as connection, suppress(ConnectionResetError):
+    with socket.create_connection((host, int(port)), timeout=scaled(10)) as connection, suppress(ConnectionResetError):
         connection.sendall(data)
         while connection.recv(65_536):
             pass

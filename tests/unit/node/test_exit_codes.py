@@ -27,6 +27,7 @@ from quorate.node.security.tls_reloader import load_tls_files
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.wal.log import WriteAheadLog
+from tests.support.deadlines import scaled
 from tests.support.programs import require_program
 
 HOST = "10.0.0.1"
@@ -344,7 +345,9 @@ def test_encrypted_tls_key_is_rejected_without_a_passphrase_prompt(
 ) -> None:
     require_program("openssl")
     options = ("-newkey", "rsa:2048", "-passout", "pass:secret", "-keyout", "key", "-out", "cert", "-subj", "/CN=a")
-    subprocess.run(["openssl", "req", "-x509", *options], cwd=tmp_path, check=True, capture_output=True, timeout=30)
+    subprocess.run(
+        ["openssl", "req", "-x509", *options], cwd=tmp_path, check=True, capture_output=True, timeout=scaled(30)
+    )
     tls = TlsConfig(tmp_path / "cert", tmp_path / "key")
     config = NodeConfig("paris", 0, Path("unused"), {}, ListenConfig(Address(HOST, 1)), services=("etcd",), tls=tls)
     code = asyncio.run(main.run_until_stopped(config, SimulatedDisk(), asyncio.Event()))

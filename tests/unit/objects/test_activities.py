@@ -19,6 +19,7 @@ import quorate
 from quorate import Objects, Server
 from quorate.objects.model.loader import UserCode
 from quorate.testing import ScheduledTask, scheduled_tasks
+from tests.support.deadlines import scaled
 
 
 class Declined(quorate.ObjectError):
@@ -166,7 +167,7 @@ def test_hung_activities_time_out(server: Server, shop: Objects) -> None:
 
 
 def test_async_activities_do_not_wait_for_a_free_thread(server: Server, shop: Objects) -> None:
-    barrier = threading.Barrier(33, timeout=20)  # asyncio's own pool has at most 32 threads.
+    barrier = threading.Barrier(33, timeout=scaled(20))  # asyncio's own pool has at most 32 threads.
 
     async def meet(order: str, cents: int) -> Receipt:
         await asyncio.gather(*[asyncio.to_thread(barrier.wait) for _ in range(barrier.parties)])
@@ -321,7 +322,7 @@ def test_restart_waits_for_a_running_attempt(server: Server, shop: Objects) -> N
 
     server.replace_activity(charge, charge_slowly)
     shop.call(Order.place, "1")
-    assert started.wait(30)
+    assert started.wait(scaled(30))
     server.stop()
     server.start()
     assert log_after_tasks(server, shop) == ["attempt 1"]

@@ -29,6 +29,7 @@ from quorate.objects.model.reflection import RemoteFunction, decode_custom_type,
 from quorate.objects.model.schema import incompatible_changes
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQuery
+from tests.support.deadlines import scaled
 from tests.support.objects_cluster import Cluster
 
 T = TypeVar("T")
@@ -434,9 +435,9 @@ def test_queue_and_configuration_keep_every_field() -> None:
     with quorate.Server() as server, quorate.Client(server.address) as client:
         queue, config = client.queue("logins", attempts=2), client.config("shop")
         queue.put(LOGIN)
-        with pytest.raises(KeyError), queue.get(timeout=5):
+        with pytest.raises(KeyError), queue.get(timeout=scaled(5)):
             raise KeyError
-        with queue.get(timeout=5) as job:
+        with queue.get(timeout=scaled(5)) as job:
             assert job.json(Login) == LOGIN
         config.update(login=LOGIN)
         assert Login.model_validate(client.config("shop")["login"]) == LOGIN

@@ -29,6 +29,7 @@ from quorate.objects.protocol.messages import (
 from quorate.services.objects.workers import supervisor
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions, WorkerProcess
+from tests.support.deadlines import scaled
 from tests.support.process_state import has_exited
 
 pytestmark = pytest.mark.processes
@@ -281,7 +282,7 @@ def test_worker_exits_without_waiting_for_user_threads(tmp_path: Path) -> None:
     file = tmp_path / "busy.py"
     file.write_text(CODE + "import threading\nthreading.Thread(target=threading.Event().wait).start()\n")
     command = [sys.executable, "-P", "-m", "quorate.objects.worker.main", str(file)]
-    output = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
+    output = subprocess.run(command, capture_output=True, text=True, timeout=scaled(30), check=True).stdout
     assert "spin" in parse_schema(output).transactions
 
 

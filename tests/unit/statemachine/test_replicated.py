@@ -24,6 +24,7 @@ from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.services.api import ReadInfo, ReadOptions
 from quorate.statemachine.frontend import InProcessFrontend
 from tests.support.bank_state_machine import Account, Bank, Company
+from tests.support.deadlines import scaled
 from tests.support.fixtures.peer_addresses import Peers
 from tests.support.marks import integration
 from tests.support.sample_state_machine import SoldOut, Stock
@@ -31,7 +32,7 @@ from tests.support.sample_state_machine import SoldOut, Stock
 pytestmark = pytest.mark.processes  # these tests run in real time
 
 PROTOCOLS = ("raft", "paxos", "zab")
-TIMEOUT_S = 60.0
+TIMEOUT_S = scaled(60.0)
 
 
 def run(coroutine: Coroutine[Any, Any, None]) -> None:
@@ -455,7 +456,7 @@ def test_blocked_threads_get_an_error_when_the_node_is_stopped(tmp_path: Path, p
             for _ in range(50):
                 calls.acquire()
         for thread in threads:
-            thread.join(30)
+            thread.join(scaled(30))
             assert not thread.is_alive()
 
 

@@ -17,10 +17,11 @@ import quorate
 from quorate.testing import ClusterTestCase
 from quorate.testing.cluster import Cluster
 from tests.support.consul_http import call_consul
+from tests.support.deadlines import scaled
 
 pytestmark = pytest.mark.processes
 
-TIMEOUT_S = 30
+TIMEOUT_S = scaled(30)
 
 
 def value_at(address: str, key: str) -> bytes | None:

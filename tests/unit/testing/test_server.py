@@ -27,8 +27,9 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
 from tests.support.consul_http import call_consul
+from tests.support.deadlines import scaled
 
-TIMEOUT_S = 30
+TIMEOUT_S = scaled(30)
 
 
 @contextmanager

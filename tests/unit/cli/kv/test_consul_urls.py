@@ -12,6 +12,7 @@ from quorate import Server
 from quorate.client.consul.kv_adapter import ConsulKVClient
 from quorate.net.http1.client import ClientResponse, HttpClient
 from tests.support.cli.runner import invoke_cli
+from tests.support.deadlines import scaled
 
 
 def test_keys_are_written_read_listed_and_deleted(server: Server) -> None:
@@ -42,7 +43,7 @@ def test_port_of_another_service_does_not_look_empty(server: Server) -> None:
 
 def test_watch_reports_writes_and_deletions(server: Server) -> None:
     async def main() -> None:
-        async with ConsulKVClient(f"consul://{server.consul}") as client, asyncio.timeout(30):
+        async with ConsulKVClient(f"consul://{server.consul}") as client, asyncio.timeout(scaled(30)):
             await client.put("watched/old", "1")
             changes = client.watch("watched/", prefix=True)
             first, count = asyncio.ensure_future(anext(changes)), 0

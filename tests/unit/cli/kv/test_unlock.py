@@ -8,6 +8,7 @@ import pytest
 
 from quorate import Client, Server
 from tests.support.cli.runner import invoke_cli, spawn_in_terminal
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.servers import require_etcd, running_etcdctl
 
@@ -21,7 +22,7 @@ def test_the_holder_is_notified_and_keeps_its_other_locks(server: Server) -> Non
         assert wrong_token.exit_code == 1 and f"held by ann (token {token})" in wrong_token.output and lock.holders()
         result = invoke_cli(server.address, "unlock", "stuck")
         assert (result.exit_code, result.output) == (0, f"released lock 'stuck', held by ann (token {token})\n")
-        assert lost.wait(20) and other.held
+        assert lost.wait(scaled(20)) and other.held
         repeated = invoke_cli(server.address, "unlock", "stuck")
         assert repeated.exit_code == 1 and "is not held" in repeated.output
 
@@ -53,7 +54,7 @@ def test_the_lease_of_an_etcd_holder_is_revoked(server: Server) -> None:
     with Client(server.address) as client, running_etcdctl([server.address], "lock", "quorate/locks/go") as holder:
         eventually(client.lock("go").holders, "etcdctl holds the lock")
         assert invoke_cli(server.address, "unlock", "go").exit_code == 0
-        assert holder.wait(20) != 0
+        assert holder.wait(scaled(20)) != 0
 
 
 def test_zookeeper_url_is_rejected(server: Server) -> None:

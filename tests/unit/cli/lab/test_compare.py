@@ -34,6 +34,7 @@ from quorate.lab.comparison.jobs import (
 from quorate.lab.comparison.objects import LEVELS, LevelResult, ObjectsResult, ObjectsSideResult
 from quorate.lab.comparison.partitions import SideResult
 from quorate.lab.comparison.profiles import PROFILES, VARIANTS
+from tests.support.deadlines import scaled
 
 OPTIONS = ComparisonOptions(("rack",), ("raft", "flexible"), 3, commits=CommitWorkload(3, 30), crashes=2)
 REAL_RESULTS = [
@@ -205,7 +206,7 @@ def test_ctrl_c_leaves_no_process() -> None:
         while "simulated: 0 of" not in (line := process.stderr.readline()):
             assert line, "the process exited before it was interrupted"
         os.killpg(process.pid, signal.SIGINT)  # Signal the workers too, as a terminal does.
-        output, errors = process.communicate(timeout=60)
+        output, errors = process.communicate(timeout=scaled(60))
     # The output pipes reached EOF, so no worker process is still holding them open.
     assert (process.returncode, output) == (130, "")
     assert "Error: interrupted; all child processes have been stopped" in errors

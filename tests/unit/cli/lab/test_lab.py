@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from tests.support.cli.runner import invoke_cli, spawn_cli
+from tests.support.deadlines import scaled
 
 
 @pytest.fixture(scope="module")
@@ -22,7 +23,7 @@ def port() -> Iterator[int | None]:
         assert server.stdout is not None
         yield urlsplit(server.stdout.readline().split()[-1]).port
         server.send_signal(signal.SIGINT)
-        assert server.communicate(timeout=60)[1] == b""
+        assert server.communicate(timeout=scaled(60))[1] == b""
         assert server.returncode == 0
 
 

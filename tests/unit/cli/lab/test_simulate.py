@@ -25,6 +25,7 @@ from quorate.lab.simulation.runner.dask_pool import ClusterError
 from quorate.lab.simulation.runner.shrink import ShrinkProgress
 from quorate.lab.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
 from quorate.lab.simulation.tracing.trace import Trace
+from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import (
     CULPRIT,
@@ -427,7 +428,7 @@ def test_ctrl_c_prints_partial_results_and_stops_workers(tmp_path: Path) -> None
         while not (line := process.stderr.readline()).startswith("2/3 seeds, 120 simulated s"):
             assert line, "the process exited before it was interrupted"
         os.killpg(process.pid, signal.SIGINT)  # Signal the workers too, as a terminal does.
-        output, errors = process.communicate(timeout=60)
+        output, errors = process.communicate(timeout=scaled(60))
     # The output pipes reached EOF, so no worker process is still holding them open.
     assert process.returncode == 130, errors
     assert "Interrupted after 2 of 3 runs.\n2 runs, 120 simulated s" in output

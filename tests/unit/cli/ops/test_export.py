@@ -14,6 +14,7 @@ import quorate
 from quorate import crdt
 from quorate.cli.main import main
 from quorate.client.objects.sender import RequestSender
+from tests.support.deadlines import scaled
 
 KEYS = [f"é/{number:04}" for number in range(1_100)]
 
@@ -47,7 +48,7 @@ async def issue(t: quorate.Transaction, keys: list[str]) -> None:
 def server() -> Iterator[quorate.Server]:
     with (
         quorate.Server(objects=[GiftCard, Likes, issue]) as server,
-        quorate.Objects(server.objects, timeout=60) as shop,
+        quorate.Objects(server.objects, timeout=scaled(60)) as shop,
     ):
         for start in range(0, len(KEYS), 100):
             shop.run(issue, KEYS[start : start + 100])

@@ -25,6 +25,7 @@ from tests.support.cli.fake_admin_servers import (
     make_member_status,
     make_node_status,
 )
+from tests.support.deadlines import scaled
 
 
 def member(*arguments: str) -> Result:
@@ -459,7 +460,7 @@ def test_ctrl_c_before_response_is_unknown_outcome(scripted: ScriptedCluster, dr
 
     def post(node: int, path: str, body: Any) -> bytes:
         os.kill(os.getpid(), signal.SIGINT)
-        command_exited.wait(10)
+        command_exited.wait(scaled(10))
         return b""
 
     with fake_cluster(scripted.status, post=post) as admins:

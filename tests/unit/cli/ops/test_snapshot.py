@@ -22,6 +22,7 @@ from quorate.storage.backup import inspect
 from quorate.storage.datadir.metadata import Identity, UnfinishedRecoveryError
 from quorate.storage.disk.posix import PosixDisk
 from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
+from tests.support.deadlines import scaled
 from tests.support.node.data_dirs import CLUSTER_ID, make_backup, read_files, write_data_dir, zookeeper_state
 
 
@@ -44,7 +45,7 @@ def serve_backup(response: bytes, after_status_requests: int = 0) -> Iterator[st
     def respond(request: bytes) -> bytes:
         if request.startswith(b"GET /backup "):
             for _ in range(after_status_requests):
-                assert status_requests.acquire(timeout=30)
+                assert status_requests.acquire(timeout=scaled(30))
             return response
         status_requests.release()
         return http_response(json.dumps(make_node_status(0, admins)).encode())
@@ -94,7 +95,7 @@ def test_save_gives_up_on_a_node_that_stops_responding(tmp_path: Path, monkeypat
     def respond(request: bytes) -> bytes:
         if responses:
             return responses.pop()
-        has_given_up.wait(30)
+        has_given_up.wait(scaled(30))
         return b""
 
     with fake_listener(respond) as port:

@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 from quorate.cli.main import main
 from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
+from tests.support.deadlines import scaled
 
 CONFIG = """
 cluster = "lab"
@@ -139,7 +140,7 @@ def test_closing_the_pipe_stops_the_process() -> None:
         assert process.stdout.readline() == "here\n"
         assert process.poll() is None
         os.close(write_end)
-        assert process.wait(timeout=20) == -signal.SIGTERM
+        assert process.wait(timeout=scaled(20)) == -signal.SIGTERM
 
 
 def test_set_converts_each_value_to_the_type_of_its_setting(tmp_path: Path, started_configs: list[NodeConfig]) -> None:

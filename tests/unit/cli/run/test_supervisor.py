@@ -15,6 +15,7 @@ from typing import ParamSpec
 import pytest
 
 from quorate.cli.run.supervisor import MAX_LOG_BYTES, NodeLaunchSpec, Supervisor, tail, trim_log
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.process_state import has_exited
 
@@ -41,7 +42,7 @@ class ReportCollector:
         self._updated.set()
 
     async def wait_for(self, text: str) -> str:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(scaled(20)):
             while not any(text in line for line in self.lines):
                 self._updated.clear()
                 await self._updated.wait()
@@ -68,7 +69,7 @@ class StartupPipe:
 
     async def wait_for(self, count: int) -> None:
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(scaled(20)):
             while count:
                 readable = asyncio.Event()
                 loop.add_reader(self._descriptor, readable.set)

@@ -49,6 +49,7 @@ from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
 from quorate.node.config.security import AdminConfig
 from tests.support.cli.fake_admin_servers import make_node_status
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
 BOTH_SERVICES = ("zookeeper", "etcd")
@@ -365,7 +366,7 @@ def test_node_that_lost_its_data_waits_instead_of_forming_new_cluster(tmp_path: 
                 return eventually(observed_state, "the node leads or is joining")
             finally:
                 process.send_signal(signal.SIGTERM)
-                process.wait(timeout=30)
+                process.wait(timeout=scaled(30))
 
     assert run() == "leader"
     assert run() == "leader", "the join setting has no effect while the data directory exists"
@@ -393,7 +394,7 @@ def test_cluster_stops_cleanly_even_if_stdout_is_closed(tmp_path: Path, reading:
         process.send_signal(signal.SIGTERM)
         if reading:
             assert [*lines][-1] == "All nodes are stopped.\n"
-        assert process.wait(timeout=30) == 0
+        assert process.wait(timeout=scaled(30)) == 0
         assert process.stderr.read() == ""
     log = (tmp_path / "node-0" / "node.log").read_text()
     assert "stopping" in log

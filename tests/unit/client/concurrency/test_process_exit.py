@@ -16,12 +16,13 @@ import pytest
 
 import quorate
 from tests.support.client.visits import Visits
+from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
 from tests.support.programs import require_modules
 
 pytestmark = pytest.mark.quorate(objects=[Visits])
 
-TIMEOUT_S = 60
+TIMEOUT_S = scaled(60)
 APP = "tests.support.client.wsgi_app"
 
 

@@ -16,6 +16,7 @@ import pytest
 import quorate
 from quorate.client.concurrency import handoff
 from quorate.client.recipes.semaphore import Permit
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.interpreters import needs_tested_interpreter, simulate_untested_interpreter
 
@@ -98,7 +99,7 @@ def test_an_exception_at_any_step_releases_the_key(client: quorate.Client, kind:
 
 
 def test_an_interrupted_acquire_holds_nothing(client: quorate.Client) -> None:
-    lock = client.lock("acquire", timeout=20)
+    lock = client.lock("acquire", timeout=scaled(20))
 
     def acquire() -> None:
         lock.acquire()
@@ -116,7 +117,7 @@ def test_interrupted_get_requeues_job(client: quorate.Client) -> None:
     taken: list[quorate.Job] = []
 
     def get() -> None:
-        job = jobs.get(timeout=20)
+        job = jobs.get(timeout=scaled(20))
         sys.setprofile(None)
         taken.append(job)
 
@@ -130,9 +131,9 @@ def test_interrupted_get_requeues_job(client: quorate.Client) -> None:
 def test_a_job_whose_exit_is_interrupted_is_retried(client: quorate.Client) -> None:
     jobs = client.queue("exit")
     jobs.put("only")
-    with pytest.raises(SignalTimeoutError), jobs.get(timeout=20) as first:
+    with pytest.raises(SignalTimeoutError), jobs.get(timeout=scaled(20)) as first:
         sys.setprofile(interrupt_next_call)
-    with jobs.get(timeout=20) as second:
+    with jobs.get(timeout=scaled(20)) as second:
         assert (first.held, second.attempt) == (False, 2)
 
 

@@ -13,9 +13,10 @@ from quorate.client.etcd.errors import error_for
 from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
+from tests.support.deadlines import scaled
 from tests.support.etcd.servers import Etcd, require_etcd
 
-TIMEOUT_S = 30
+TIMEOUT_S = scaled(30)
 
 
 @pytest.fixture(scope="module")
@@ -143,6 +144,7 @@ def test_unsent_call_is_not_executed_and_interrupted_call_is_unknown(etcd: Etcd)
         client.start()
         with pytest.raises(NotExecuted):
             await client.put(pb.PutRequest(key=b"k", value=b"1"))
+        client._timeout_s = TIMEOUT_S  # Only the first call is meant to time out.
         client.resume()
         await client.range(pb.RangeRequest(key=b"k"))
         while True:

@@ -19,8 +19,9 @@ from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Http2Limits
 from quorate.net.wire.etcd.etcd_pb2 import PutRequest, PutResponse, ResponseHeader, WatchCreateRequest
+from tests.support.deadlines import scaled
 
-TIMEOUT_S = 30
+TIMEOUT_S = scaled(30)
 
 
 class Proxy:

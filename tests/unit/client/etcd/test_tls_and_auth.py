@@ -19,6 +19,7 @@ from quorate.common.security.tls_context import default_context
 from quorate.net.port_reservation import PortReservation
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import Cluster
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run
@@ -26,7 +27,7 @@ from tests.support.fixtures.client_servers import etcd_34, etcd_35
 from tests.support.marks import integration
 from tests.support.net.certificates import Certificates
 
-TIMEOUT_S = 30
+TIMEOUT_S = scaled(30)
 ETCD_VERSIONS = integration("etcd-3.5", "etcd-3.4")
 
 
@@ -121,7 +122,9 @@ class AuthServer:
 
     async def command(self, *arguments: str) -> None:
         command = [self._etcdctl, "--endpoints", ",".join(self.endpoints), *arguments]
-        await asyncio.to_thread(subprocess.run, command, env=environment(), check=True, capture_output=True, timeout=30)
+        await asyncio.to_thread(
+            subprocess.run, command, env=environment(), check=True, capture_output=True, timeout=scaled(30)
+        )
 
     async def enable_auth(self) -> None:
         await self.command("user", "add", "root:secret")

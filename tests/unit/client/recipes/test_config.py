@@ -12,8 +12,9 @@ import pytest
 
 import quorate
 from quorate.net.wire.etcd.etcd_pb2 import CompactionRequest
+from tests.support.deadlines import scaled
 
-TIMEOUT_S = 20
+TIMEOUT_S = scaled(20)
 
 
 def test_settings_are_cached_and_updated_live(address: str) -> None:

@@ -14,6 +14,7 @@ from quorate.client.etcd.errors import NotExecuted
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.testing.cluster import Cluster
 from tests.support.client.recipe_helpers import TIMEOUT_S, revoke_all_sessions, revoke_session
+from tests.support.deadlines import scaled
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def test_second_client_waits_for_holder(client: quorate.Client, address: str) ->
             order.append("second")
             tokens.append(lock.token)
 
-    with client.lock("printer", ttl=10, timeout=5) as lock:
+    with client.lock("printer", ttl=10, timeout=scaled(5)) as lock:
         tokens = [lock.token]
         assert lock.held and [claim.owner for claim in lock.holders()] == ["tester"]
         thread = threading.Thread(target=second)

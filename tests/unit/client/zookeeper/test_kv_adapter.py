@@ -14,6 +14,7 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss, NoAuth, NotEmpty
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient, parse_address
 from quorate.net.wire.zookeeper.protocol import Stat
+from tests.support.deadlines import scaled
 
 
 @pytest.mark.parametrize(
@@ -59,7 +60,7 @@ def test_watch_follows_deleted_and_recreated_znode(quorate_server: Server) -> No
                 while await next_value(changes, "/top/child") is not None:
                     pass
 
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+    asyncio.run(asyncio.wait_for(scenario(), scaled(60)))
 
 
 def test_a_lock_is_lost_with_its_session(quorate_server: Server) -> None:
@@ -82,7 +83,7 @@ def test_a_lock_is_lost_with_its_session(quorate_server: Server) -> None:
                 await lock.release()
             assert await second_client.lock("/lock").acquire() > token
 
-    asyncio.run(asyncio.wait_for(scenario(), 60))
+    asyncio.run(asyncio.wait_for(scenario(), scaled(60)))
 
 
 def test_replace_keeps_a_znode_that_is_recreated_just_before_the_write(

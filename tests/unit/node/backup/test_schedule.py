@@ -11,6 +11,7 @@ import pytest
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.config import make_config
+from tests.support.deadlines import scaled
 
 
 @pytest.mark.integration
@@ -30,7 +31,7 @@ def test_deposed_leader_abandons_its_backup(tmp_path: Path) -> None:
     async def scenario() -> None:
         schedule = BackupSchedule(config, lambda: "a" * 32, lambda: not deposed.is_set(), open_backup, lambda: 10**12)
         task = asyncio.create_task(schedule.run())
-        await asyncio.wait_for(released.wait(), 60)
+        await asyncio.wait_for(released.wait(), scaled(60))
         await schedule._wait_for_exit()
         state = schedule.describe()
         assert state is not None and (state.last_success_s, state.failures) == (0, 0)

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.deadlines import scaled
+
 LOGGING_SCRIPT = """
 import logging
 from quorate.common.runtime.log_config import LogConfig, configure_logging
@@ -63,4 +65,4 @@ def test_stalled_log_reader_does_not_block_and_dropped_lines_are_counted() -> No
 
 def test_stalled_log_reader_does_not_prevent_the_exit() -> None:
     with subprocess.Popen([sys.executable, "-c", FLOODING_SCRIPT % 0], stderr=subprocess.PIPE) as process:
-        assert process.wait(60) == 0
+        assert process.wait(scaled(60)) == 0

@@ -6,6 +6,7 @@ import asyncio
 from unittest.mock import patch
 
 from quorate.node.replication.driver import MAX_ROUND_GAP_S, _ProposalRounds
+from tests.support.deadlines import scaled
 
 
 def test_long_loop_iterations_do_not_multiply_the_gap_between_rounds() -> None:
@@ -27,6 +28,6 @@ def test_round_ends_although_none_of_its_shards_commits() -> None:
         rounds = _ProposalRounds(opened.set)
         rounds.begin([1, 2])
         assert not rounds.is_open
-        await asyncio.wait_for(opened.wait(), 60)
+        await asyncio.wait_for(opened.wait(), scaled(60))
 
     asyncio.run(scenario())

@@ -20,6 +20,7 @@ from quorate.node.security.context import SecurityContext
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.memory import MemoryDisk
 from tests.support.cli.certs import certs, certs_error
+from tests.support.deadlines import scaled
 from tests.support.net.tls_echo_server import HOST, ann_client_context, serving
 
 
@@ -131,7 +132,7 @@ def test_revoked_certificate_cannot_resume_its_session(directory: Path, version:
 
     def connect(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
         with (
-            socket.create_connection((HOST, port), 10) as raw,
+            socket.create_connection((HOST, port), scaled(10)) as raw,
             context.wrap_socket(raw, server_hostname=HOST, session=session) as tls,
         ):
             tls.sendall(b"x")

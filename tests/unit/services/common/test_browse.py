@@ -14,6 +14,7 @@ from kazoo.client import KazooClient
 
 import quorate
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, PAGE_SIZE, DataBrowser, KeyEditor, WaitQueueView
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
 pytestmark = pytest.mark.integration
@@ -150,9 +151,9 @@ def test_wait_queues_show_holders_and_waiters(server: quorate.Server, client: qu
     jobs = client.queue("mail/out")
     for number in range(3):
         jobs.put(number, delay=3600 if number == 2 else 0, dedup_id=number)
-    with client.lock("printer") as lock, client.election("boss", value="ann:80"), jobs.get(timeout=5):
+    with client.lock("printer") as lock, client.election("boss", value="ann:80"), jobs.get(timeout=scaled(5)):
         with quorate.Client(server.address, name="bob") as bob:
-            waiter_thread = threading.Thread(target=lambda: bob.lock("printer", timeout=30).acquire())
+            waiter_thread = threading.Thread(target=lambda: bob.lock("printer", timeout=scaled(30)).acquire())
             waiter_thread.start()
             wait_queue = eventually(
                 lambda: result if (result := wait_queues()["lock", "printer"]).length == 2 else None, "bob waits"

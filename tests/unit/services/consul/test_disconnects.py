@@ -6,6 +6,7 @@ import asyncio
 
 from quorate.net.http1.messages import DeferredResponse
 from quorate.net.http1.server import HttpOptions, HttpServer
+from tests.support.deadlines import scaled
 
 
 def test_request_that_was_queued_is_abandoned_when_its_client_disconnects() -> None:
@@ -23,9 +24,9 @@ def test_request_that_was_queued_is_abandoned_when_its_client_disconnects() -> N
         try:
             # Large input goes through the scheduler's queue, as all input does on a busy node.
             writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 20000\r\n\r\n" + bytes(20_000))
-            await asyncio.wait_for(received.wait(), 5)
+            await asyncio.wait_for(received.wait(), scaled(5))
             writer.close()
-            await asyncio.wait_for(abandoned.wait(), 5)
+            await asyncio.wait_for(abandoned.wait(), scaled(5))
         finally:
             await server.stop()
 

@@ -17,6 +17,7 @@ from quorate.services.api import RejectReason
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.frontend import COMPACTION_BATCH_SIZE
+from tests.support.deadlines import scaled
 from tests.support.etcd.frontend_cluster import CLUSTER_ID, ClusterHarness, running_frontends
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested_deeply, put, read
 from tests.support.net.certificates import Certificates
@@ -108,9 +109,9 @@ def test_unknown_method_or_service_returns_unimplemented(
 def test_txn_nesting_is_limited_by_protobuf_recursion_limit(shared_cluster: ClusterHarness) -> None:
     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = shared_cluster.channel().unary_unary(TXN)
     # The response stays undecoded because it is nested too deeply for Python clients.
-    assert call(nested_deeply(49), timeout=20)
+    assert call(nested_deeply(49), timeout=scaled(20))
     with pytest.raises(grpc.RpcError) as exc_info:
-        call(nested_deeply(50), timeout=20)
+        call(nested_deeply(50), timeout=scaled(20))
     assert exc_info.value.code() is grpc.StatusCode.INTERNAL
 
 
@@ -217,7 +218,7 @@ def _start_pending_write(frontends: ClusterHarness) -> grpc.Future[pb.PutRespons
 
 
 def _failure(future: grpc.Future[Any]) -> tuple[str, str]:
-    error = future.exception(timeout=20)
+    error = future.exception(timeout=scaled(20))
     assert isinstance(error, grpc.RpcError)
     return status_of(error)
 
@@ -318,7 +319,7 @@ def _watch(
         request_serializer=pb.WatchRequest.SerializeToString,
         response_deserializer=pb.WatchResponse.FromString,
     )
-    return requests, iter(open_stream(iter(requests.get, None), timeout=20, metadata=tuple(metadata.items())))
+    return requests, iter(open_stream(iter(requests.get, None), timeout=scaled(20), metadata=tuple(metadata.items())))
 
 
 @pytest.mark.integration
@@ -388,7 +389,7 @@ def test_member_list_advertises_https_with_tls(tmp_path: Path) -> None:
         target = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"
         with grpc.secure_channel(target, grpc.ssl_channel_credentials(authority)) as channel:
             call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(MEMBERS)
-            response = pb.MemberListResponse.FromString(call(b"", timeout=20))
+            response = pb.MemberListResponse.FromString(call(b"", timeout=scaled(20)))
         assert list(response.members[0].clientURLs) == [f"https://{target}"]
 
 

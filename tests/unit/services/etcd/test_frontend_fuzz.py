@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
+from tests.support.deadlines import scaled
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, delete, nested, put, read
 
@@ -118,9 +119,9 @@ def test_fuzzed_unary_requests_return_expected_status(
     futures = []
     for method, message in calls:
         call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = frontends.channel().unary_unary(method)
-        futures.append(call.future(message, timeout=20))
+        futures.append(call.future(message, timeout=scaled(20)))
     for (method, message), future in zip(calls, futures, strict=True):
-        future.exception(timeout=30)
+        future.exception(timeout=scaled(30))
         assert future.code() in EXPECTED_CODES, (method, message, future.code(), future.details())
     assert_still_serving(frontends)
 
@@ -130,7 +131,7 @@ def test_fuzzed_unary_requests_return_expected_status(
 def test_frontend_survives_fuzzed_stream_messages(frontends: ClusterHarness, stream: tuple[str, list[bytes]]) -> None:
     method, messages = stream
     open_stream: grpc.StreamStreamMultiCallable[bytes, bytes] = frontends.channel().stream_stream(method)
-    call = open_stream(iter(messages), timeout=20)
+    call = open_stream(iter(messages), timeout=scaled(20))
     assert_still_serving(frontends)
     call.cancel()
     assert_still_serving(frontends)

@@ -25,6 +25,7 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.store import EtcdStore
 from quorate.services.etcd.watch import bulk_fanout, manager
+from tests.support.deadlines import scaled
 from tests.support.etcd import watch_harness
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
@@ -160,7 +161,7 @@ class Watcher:
         method: Any = channel.stream_stream(
             "/etcdserverpb.Watch/Watch", pb.WatchRequest.SerializeToString, pb.WatchResponse.FromString
         )
-        self.call = method(iter(self.requests.get, None), timeout=60)
+        self.call = method(iter(self.requests.get, None), timeout=scaled(60))
         assert next(self.call).created
 
     def read_revision(self) -> list[pb.Event]:
@@ -188,7 +189,7 @@ def test_a_watch_receives_a_large_deletion_and_then_continues(
 
         def write(method: str, request: Any) -> None:
             call: Any = channel.unary_unary(f"/etcdserverpb.KV/{method}")
-            call(request.SerializeToString(), timeout=60)
+            call(request.SerializeToString(), timeout=scaled(60))
 
         for number in range(10, count):
             write("Put", pb.PutRequest(key=b"k%d" % number, value=VALUE))

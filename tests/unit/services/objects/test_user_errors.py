@@ -26,6 +26,7 @@ from quorate.objects.model.deferred_calls import MAX_KEY_BYTES, MAX_TASKS_PER_CO
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.model.schema import Schema, incompatible_changes
+from tests.support.deadlines import scaled
 
 
 class Full(quorate.ObjectError):
@@ -210,7 +211,7 @@ def test_object_error_keeps_its_class_despite_a_custom_constructor(hotel: quorat
 
 
 def test_long_client_timeout_is_accepted(server: quorate.Server) -> None:
-    with quorate.Objects(server.objects, timeout=300) as hotel:
+    with quorate.Objects(server.objects, timeout=scaled(300)) as hotel:
         assert hotel.run(find, "a") == 0
 
 
@@ -324,7 +325,7 @@ def test_client_abandons_a_stalled_node_but_waits_for_a_slow_call(
     monkeypatch.setattr(sender, "PROBE_INTERVAL_S", 0.5)
     with closing(socket.create_server(("127.0.0.1", 0))) as silent:
         address = "127.0.0.1:{1}".format(*silent.getsockname())
-        with quorate.Objects([address, server.objects], timeout=30) as hotel:
+        with quorate.Objects([address, server.objects], timeout=scaled(30)) as hotel:
             assert hotel.run(doze, "a", 0.0) == 1
             assert hotel.run(doze, "b", 1.5) == 1, "the transaction took effect exactly once"
 

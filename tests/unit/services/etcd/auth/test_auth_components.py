@@ -35,6 +35,7 @@ from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.services.etcd.store.store import EtcdStore
+from tests.support.deadlines import scaled
 from tests.support.etcd.recorded_call import RecordedCall
 from tests.support.etcd.store_helpers import apply_all, finish_compaction
 from tests.support.etcd.watch_harness import create_request, watch_harness
@@ -309,7 +310,7 @@ def test_password_checks_run_off_loop_round_robin_and_are_cached(monkeypatch: py
         assert done[-1] == ("again", True), "a cached result is returned immediately"
         hasher.stop()
 
-    asyncio.run(asyncio.wait_for(run(), 20))
+    asyncio.run(asyncio.wait_for(run(), scaled(20)))
 
 
 # --- streams whose token the node cannot verify yet ----------------------------------------------------

@@ -14,6 +14,7 @@ import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.lease import keepalive
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster, running_frontends
 from tests.support.etcd.lease_helpers import LEASE, KeepAliveStream, leader_isolated, wait_some_ticks
@@ -128,7 +129,7 @@ def test_ttl_query_is_resent_after_message_loss(frontends: ClusterHarness) -> No
     with pytest.raises(grpc.FutureTimeoutError):
         call.result(timeout=0.3)
     frontends.run_on_loop(frontends.cluster.isolated.clear)
-    assert call.result(timeout=20).TTL > 900
+    assert call.result(timeout=scaled(20)).TTL > 900
 
 
 # --- keep-alive --------------------------------------------------------------------------------------

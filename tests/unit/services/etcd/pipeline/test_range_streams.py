@@ -21,6 +21,7 @@ from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.mvcc import range_stream, read_view
 from quorate.services.etcd.pipeline.range_streams import RANGE_STREAM_PATH
 from quorate.services.etcd.store.store import EtcdStore
+from tests.support.deadlines import scaled
 from tests.support.etcd.auth_client import ALL_KEYS, READWRITE, AuthClient
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.json_client import fetch
@@ -81,7 +82,7 @@ def stream(frontends: ClusterHarness, request: pb.RangeRequest, **metadata: str)
     """Return the merged messages of a stream or its `EtcdError`, and check which fields each message has."""
     stub: Any = frontends.channel().unary_stream(RANGE_STREAM_PATH)
     try:
-        messages = list(stub(request.SerializeToString(), timeout=60, metadata=tuple(metadata.items())))
+        messages = list(stub(request.SerializeToString(), timeout=scaled(60), metadata=tuple(metadata.items())))
     except grpc.RpcError as error:
         return EtcdError((error.code().value[0], error.details()))
     *others, last = [pb.RangeStreamResponse.FromString(message).range_response for message in messages]

@@ -12,6 +12,7 @@ from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.fast_encode import bytes_field
 from quorate.services.etcd.pipeline import validation
+from tests.support.deadlines import scaled
 from tests.support.etcd.invalid_requests import EXECUTION_CASES, VALIDATION_CASES, Case, nested, put, read
 from tests.support.etcd.servers import EtcdApiCluster
 
@@ -51,10 +52,10 @@ def test_real_etcd_returns_expected_error(case: Case, etcd: EtcdApiCluster) -> N
     with grpc.insecure_channel(etcd.endpoints[0]) as channel:
         call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(case.method)
         if case.error is None:
-            call(case.request.SerializeToString(), timeout=10)
+            call(case.request.SerializeToString(), timeout=scaled(10))
         else:
             with pytest.raises(grpc.RpcError) as exc_info:
-                call(case.request.SerializeToString(), timeout=10)
+                call(case.request.SerializeToString(), timeout=scaled(10))
             assert (exc_info.value.code().name, exc_info.value.details()) == (case.error.code.name, case.error.message)
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.common.config import EtcdConfig
+from tests.support.deadlines import scaled
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.etcd.servers import EtcdApiCluster
 
@@ -22,7 +23,7 @@ def call_peer(peer: EtcdApiCluster, method: str, message: bytes) -> bytes | tupl
     with grpc.insecure_channel(peer.endpoints[0]) as channel:
         call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
         try:
-            return call(message, timeout=10)
+            return call(message, timeout=scaled(10))
         except grpc.RpcError as error:
             return error.code().name, error.details()
 
@@ -40,10 +41,10 @@ def test_health_watch_reports_status_immediately(etcd: EtcdApiCluster, quorate: 
     for peer in (etcd, quorate):
         with grpc.insecure_channel(peer.endpoints[0]) as channel:
             watch: grpc.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream("/grpc.health.v1.Health/Watch")
-            assert next(watch(b"", timeout=10)) == b"\x08\x01", "SERVING"
-            assert next(watch(b"\x0a\x02KV", timeout=10)) == b"\x08\x03", "SERVICE_UNKNOWN"
+            assert next(watch(b"", timeout=scaled(10))) == b"\x08\x01", "SERVING"
+            assert next(watch(b"\x0a\x02KV", timeout=scaled(10))) == b"\x08\x03", "SERVICE_UNKNOWN"
             with pytest.raises(grpc.RpcError, match="EOF"):
-                next(channel.stream_stream("/grpc.health.v1.Health/Watch")(iter(()), timeout=10))
+                next(channel.stream_stream("/grpc.health.v1.Health/Watch")(iter(()), timeout=scaled(10)))
 
 
 def test_nospace_alarm_is_raised_and_puts_fail_until_space_is_freed() -> None:

@@ -16,6 +16,7 @@ from quorate.common.runtime.memory import WATCHES, MemoryBudget
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.services.etcd.rpc import lock_election
 from quorate.services.etcd.rpc.local_client import LocalClient
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.servers import EtcdApiCluster
@@ -125,7 +126,7 @@ def campaign(frontends: ClusterHarness, value: bytes) -> grpc.Future[pb.Campaign
 def observe(frontends: ClusterHarness) -> Iterator[pb.LeaderResponse]:
     open_stream: Any = frontends.channel(1).unary_stream(OBSERVE, response_deserializer=pb.LeaderResponse.FromString)
     responses: Iterator[pb.LeaderResponse] = open_stream(
-        pb.LeaderRequest(name=b"chair").SerializeToString(), timeout=20
+        pb.LeaderRequest(name=b"chair").SerializeToString(), timeout=scaled(20)
     )
     return responses
 
@@ -180,7 +181,7 @@ def test_waiting_calls_are_charged_for_the_values_that_they_hold() -> None:
 
 def post(frontends: ClusterHarness, path: str, **fields: object) -> http.client.HTTPConnection:
     """Send a Lock service request through the JSON gateway."""
-    connection = http.client.HTTPConnection("127.0.0.1", frontends.cluster.nodes[0].frontend.port, timeout=20)
+    connection = http.client.HTTPConnection("127.0.0.1", frontends.cluster.nodes[0].frontend.port, timeout=scaled(20))
     connection.request("POST", f"/v3/lock/{path}", json.dumps(fields))
     return connection
 
@@ -211,7 +212,7 @@ class RecordingClient:
         call: Any = self._channel.unary_unary(method, response_deserializer=response_type.FromString)
         name = f"{method.rpartition('/')[2]}({self._normalize(request)})"
         try:
-            response = call(request.SerializeToString(), timeout=20, wait_for_ready=True)
+            response = call(request.SerializeToString(), timeout=scaled(20), wait_for_ready=True)
         except grpc.RpcError as error:
             self.transcript.append(f"{name}: {error.code().name}, {error.details()}")
             return None

@@ -32,6 +32,7 @@ from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.snapshot import SnapshotWriter
 from quorate.services.etcd.store.store import CompactedError, EtcdStore
+from tests.support.deadlines import scaled
 from tests.support.etcd.store_helpers import RESPONSE_TYPES, apply_all, decode_result, encode_command
 from tests.support.etcd.store_model import ModelError, StoreModel
 from tests.support.marks import integration
@@ -352,7 +353,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.first.digest() == self.second.digest()
 
 
-@pytest.mark.timeout(900)  # After a failure, Hypothesis shrinks the example for up to 300 s.
+@pytest.mark.timeout(scaled(900))  # After a failure, Hypothesis shrinks the example for up to 300 s.
 @pytest.mark.hypothesis  # Hypothesis adds this mark only to tests that use `given`.
 @pytest.mark.parametrize("chunk", [4, *integration(1024)])
 def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:

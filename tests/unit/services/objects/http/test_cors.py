@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import quorate
+from tests.support.deadlines import scaled
 from tests.support.objects.http_api import Jar
 
 SHOP = "https://shop.example"
@@ -17,7 +18,7 @@ PREFLIGHT = {"access-control-request-method": "POST", "access-control-request-he
 
 
 def connect(server: quorate.Server) -> http.client.HTTPConnection:
-    return http.client.HTTPConnection(urlsplit(server.objects).netloc, timeout=30)
+    return http.client.HTTPConnection(urlsplit(server.objects).netloc, timeout=scaled(30))
 
 
 def send(

@@ -13,6 +13,7 @@ import pytest
 import quorate
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.services.objects.execution.read_gate import ReadGate
+from tests.support.deadlines import scaled
 from tests.support.objects.http_api import Empty, Jar, RawHttpClient
 
 
@@ -296,7 +297,7 @@ def test_outbound_request_is_retried_with_the_same_idempotency_key(client: quora
     with HTTPServer(("127.0.0.1", 0), Receiver) as server:
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         client.call(Jar.notify, "loud", f"http://127.0.0.1:{server.server_port}/")
-        assert done.wait(60)
+        assert done.wait(scaled(60))
         server.shutdown()
     assert received[0][0] is not None
     assert received == [(received[0][0], b'{"jar":"loud"}')] * 2

@@ -16,6 +16,7 @@ import quorate
 from quorate import crdt
 from quorate.objects.protocol.watch_events import HEARTBEAT, EventParser, WatchEvent
 from quorate.services.objects.http import watches
+from tests.support.deadlines import scaled
 from tests.support.e2e.cluster import eventually
 
 ORIGIN = "https://shop.example.com"
@@ -61,7 +62,7 @@ def server() -> Iterator[quorate.Server]:
 
 @pytest.fixture
 def shop(server: quorate.Server) -> Iterator[quorate.Objects]:
-    with quorate.Objects(server.objects, timeout=60) as shop:
+    with quorate.Objects(server.objects, timeout=scaled(60)) as shop:
         yield shop
 
 
@@ -80,7 +81,7 @@ def test_watch_follows_creation_changes_and_deletion(shop: quorate.Objects) -> N
 
 def test_object_without_defaults_is_awaited_and_its_deletion_raises(server: quorate.Server) -> None:
     async def main() -> None:
-        async with quorate.AsyncObjects(server.objects, timeout=60) as shop, shop.watch(Ticket, "1") as watch:
+        async with quorate.AsyncObjects(server.objects, timeout=scaled(60)) as shop, shop.watch(Ticket, "1") as watch:
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(anext(watch), 0.2)
             await shop.run(issue, "1")
@@ -104,7 +105,7 @@ def wait_until_unwatched(server: quorate.Server) -> None:
 
 @contextlib.contextmanager
 def open_stream(server: quorate.Server, path: str, last_id: str = "") -> Iterator[HTTPResponse]:
-    with contextlib.closing(HTTPConnection(server.objects.removeprefix("http://"), timeout=60)) as connection:
+    with contextlib.closing(HTTPConnection(server.objects.removeprefix("http://"), timeout=scaled(60))) as connection:
         connection.request(
             "GET", path, None, {"accept": "text/event-stream", "origin": ORIGIN, "last-event-id": last_id}
         )
