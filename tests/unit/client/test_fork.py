@@ -17,7 +17,7 @@ from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads
 def run_in_child(work: Callable[[], object]) -> None:
     child = os.fork()
     if not child:
-        signal.alarm(TIMEOUT_S)
+        signal.alarm(round(TIMEOUT_S))
         try:
             work()
         except BaseException:
@@ -107,7 +107,7 @@ def test_child_can_exit_block_entered_by_parent(client: quorate.Client) -> None:
     with client.lock("parent's") as lock:
         child = os.fork()
         if not child:
-            signal.alarm(TIMEOUT_S)
+            signal.alarm(round(TIMEOUT_S))
     if not child:
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
