@@ -13,7 +13,7 @@ from quorate.cli.doctor.checks import Result, run_checks
 from quorate.cli.doctor.survey import NodeReport
 from quorate.cli.main import main
 from quorate.node.config.config import SETTING_KEYS
-from quorate.node.config.shared_settings import PER_NODE, declared_settings, is_listed, shared_settings
+from quorate.node.config.shared_settings import PER_NODE, is_listed, shared_settings
 from tests.support.cli.surveys import FakeCluster
 
 DAY_S = 86_400
@@ -112,7 +112,7 @@ def test_paths_and_secrets_are_compared_only_by_presence() -> None:
 
 def test_every_setting_is_either_shared_or_per_node() -> None:
     assert {key for key in SETTING_KEYS if not is_listed(key, PER_NODE)} == shared_settings({}).keys()
-    assert [name for name in PER_NODE if not any(is_listed(key, [name]) for key in declared_settings())] == []
+    assert [name for name in PER_NODE if not any(is_listed(key, [name]) for key in SETTING_KEYS)] == []
 
 
 def test_nothing_passes_if_no_node_responds() -> None:
