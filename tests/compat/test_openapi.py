@@ -144,17 +144,7 @@ def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
             del operation["responses"]["default"]  # it would match every status
         (tmp_path / "openapi.json").write_text(json.dumps(document))
         (tmp_path / "hooks.py").write_text(HOOKS)
-        options = [
-            "--url",
-            server.objects,
-            "--checks",
-            "all",
-            "--max-examples",
-            "20",
-            "--seed",
-            "1",
-            "--no-shrink",
-        ]
+        options = ["--url", server.objects, "--checks", "all", "--max-examples", "20", "--seed", "1", "--no-shrink"]
         options += ["--exclude-checks", "use_after_free"]  # A deleted object with defaults reads as those defaults.
         result = subprocess.run(
             [sys.executable, "-m", "schemathesis.cli", "run", "openapi.json", *options],

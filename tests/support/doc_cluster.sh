@@ -48,7 +48,7 @@ retry() {
     local deadline=$((SECONDS + 60))
     until "$@" >.retry 2>&1; do
         ((SECONDS < deadline)) || { cat .retry node-*.log; return 1; }
-        sleep 0.2
+        sleep 0.5
     done
 }
 
@@ -91,9 +91,12 @@ start_printed_node() {
 configure_cluster() {
     local id page
     page=$(dirname "${BASH_SOURCE[0]}")/../../docs/operations/deploy.md
-    quorate certs authority production && quorate certs operator ann && quorate certs client shop || return
+    # One process runs all the commands, because starting Python takes longer than they do.
+    python -c 'import sys; from quorate.cli.ops.certs import certs
+for command in sys.argv[1:]: certs(command.split(), standalone_mode=False)' \
+        'authority production' 'operator ann' 'client shop' 'node 0 10.0.0.1' 'node 1 10.0.0.2' 'node 2 10.0.0.3' || return
     for id in 0 1 2; do
-        quorate certs node $id 10.0.0.$((id + 1)) && install_certificates $id || return
+        install_certificates $id || return
         sed -n '/^# node.toml$/,/^```$/p' "$page" | sed '$d' >"$(config_directory $id)/node.toml"
     done
     export QUORATE_CA=quorate-certs/ca.pem

@@ -11,10 +11,12 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, expect
+from playwright.sync_api import Browser, Page, expect
 
 from tests.support.e2e.browser import chromium
 from tests.support.paths import ROOT
+
+SEARCH_RESULTS = ".md-search-result__item > a:first-child"
 
 pytestmark = pytest.mark.integration  # The build is slow. `test_links.py` checks links and navigation without it.
 
@@ -78,6 +80,15 @@ def test_diagram_is_shown_without_javascript(browser: Browser, site_url: str) ->
         expect(page.locator("img[src$='leases.svg']")).to_be_visible()
 
 
+@pytest.fixture(scope="module")
+def search_page(browser: Browser, site_url: str) -> Iterator[Page]:
+    """A page whose search is ready. All queries use it, because each page spends seconds on building the index."""
+    with browser.new_page() as page:
+        page.goto(f"{site_url}?q=lock")
+        expect(page.locator(SEARCH_RESULTS).first).to_be_visible()
+        yield page
+
+
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -92,10 +103,11 @@ def test_diagram_is_shown_without_javascript(browser: Browser, site_url: str) ->
         ("脑裂", "zh/concepts/quorums/"),
     ],
 )
-def test_search_ranks_the_page_in_the_top_three(browser: Browser, site_url: str, query: str, expected: str) -> None:
-    with browser.new_page() as page:
-        page.goto(f"{site_url}?q={query}")
-        links = page.locator(".md-search-result__item > a:first-child")
-        links.first.wait_for()
-        top_three = [url.partition("?")[0] for url in links.evaluate_all("links => links.map(a => a.href)")[:3]]
+def test_search_ranks_the_page_in_the_top_three(search_page: Page, site_url: str, query: str, expected: str) -> None:
+    field, links = search_page.locator(".md-search__input"), search_page.locator(SEARCH_RESULTS)
+    for text in ("", query):
+        field.fill(text)
+        field.press("End")  # The search starts when a key is released.
+        expect(links.first).to_be_attached(attached=bool(text))
+    top_three = [url.partition("?")[0] for url in links.evaluate_all("links => links.map(a => a.href)")[:3]]
     assert site_url + expected in top_three
