@@ -112,6 +112,25 @@ def test_primary_changes_while_no_attempt_was_executed(server: quorate.Server, m
     assert named_slot(ids[0]) == key_slot("moved") != named_slot(ids[1])
 
 
+def test_eventual_write_avoids_a_proxy_whose_node_is_down(server: quorate.Server) -> None:
+    class BadGateway(asyncio.Protocol):
+        def connection_made(self, transport: Any) -> None:
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            self.transport.write(b"HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+            self.transport.close()
+
+    async def visit() -> None:
+        async with (
+            await asyncio.get_running_loop().create_server(BadGateway, "127.0.0.1", 0) as proxy,
+            quorate.AsyncObjects(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]},{server.objects}") as client,
+        ):
+            await client.call(Visits.visit, "proxied")
+
+    asyncio.run(visit())
+
+
 def test_write_in_flight_at_close_has_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     was_sent = threading.Event()
 

@@ -41,6 +41,11 @@ class ClientResponse(msgspec.Struct, frozen=True, gc=False):
     body: bytes
 
 
+def _is_proxy_error(response: ClientResponse) -> bool:
+    """Return whether a response appears to come from a reverse proxy that cannot reach its node."""
+    return response.status in (502, 503, 504) and response.headers.get("content-type") != "application/problem+json"
+
+
 class HttpClient:
     """Sends concurrent HTTP/1.1 requests to one server, each on its own pooled connection."""
 
@@ -79,7 +84,8 @@ class HttpClient:
             connection = await self.acquire()
             try:
                 response = await connection.exchange(method, path, {"host": self.host, **headers}, body, on_data)
-                self._last_response_s = asyncio.get_running_loop().time()
+                is_lost = _is_proxy_error(response)
+                self._last_response_s = float("-inf") if is_lost else asyncio.get_running_loop().time()
                 return response
             except h11.RemoteProtocolError as error:
                 raise ConnectionError(f"{self.host}: {error}") from error
@@ -112,7 +118,9 @@ class HttpClient:
         start_s = asyncio.get_running_loop().time()
         async with self._ping_lock:
             if self._last_response_s < start_s:
-                await self.request("GET", path, headers)
+                response = await self.request("GET", path, headers)
+                if _is_proxy_error(response):
+                    raise ConnectionError(f"HTTP status {response.status} without a Quorate error body")
 
     async def probe(self, path: str, headers: Mapping[str, str], timeout_s: float) -> ClientResponse | None:
         """Send a GET on a new connection, ahead of any queued requests. Return None on failure or timeout."""
