@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 import re
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,7 +41,12 @@ class S3Client:
         require_s3fs()
         import s3fs
 
-        self._files = s3fs.S3FileSystem(endpoint_url=endpoint or None, use_listings_cache=False, max_concurrency=2)
+        self._files = s3fs.S3FileSystem(
+            endpoint_url=endpoint or None,
+            use_listings_cache=False,
+            max_concurrency=2,
+            config_kwargs={"http_session_cls": _http_session_class()},
+        )
         self._files.retries = 2  # Each of these includes the five attempts of botocore.
 
     def exists(self, url: str) -> bool:
@@ -82,6 +88,22 @@ class S3Client:
     def delete(self, url: str) -> None:
         with _translate_errors("delete", url):
             self._files.rm_file(url)
+
+
+def _http_session_class() -> type:
+    """Return an HTTP session class that accepts an intermediate CA in `AWS_CA_BUNDLE`.
+
+    aiobotocore has no setting for this. If it renames the overridden method, the bundle needs the root CA again.
+    """
+    from aiobotocore.httpsession import AIOHTTPSession
+
+    class Session(AIOHTTPSession):  # type: ignore[misc]
+        def _get_ssl_context(self) -> ssl.SSLContext:
+            context: ssl.SSLContext = super()._get_ssl_context()
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            return context
+
+    return Session
 
 
 @contextmanager

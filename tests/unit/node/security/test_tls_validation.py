@@ -24,8 +24,10 @@ from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
 from quorate.objects.worker.outbound import _ConnectingHandler
 from quorate.storage.disk.memory import MemoryDisk
+from quorate.storage.s3 import S3Client, S3Error
 from tests.support.cli.certs import certs
 from tests.support.e2e.certificates import in_days, with_validity
+from tests.support.programs import require_modules
 
 PEM = serialization.Encoding.PEM
 
@@ -164,6 +166,23 @@ def test_requests_of_objects_trust_an_intermediate_ca(directory: Path, monkeypat
         with pytest.raises(HTTPError, match="501") as response:  # The server has no handler, but the handshake worked.
             opener.open(f"https://127.0.0.1:{server.server_address[1]}")
         response.value.close()
+
+
+@pytest.mark.integration
+def test_backups_to_s3_trust_an_intermediate_ca(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    require_modules("s3fs")
+    cert, key, ca = trust_only_intermediate(directory)
+    for name, value in {"CA_BUNDLE": ca, "ACCESS_KEY_ID": "a", "SECRET_ACCESS_KEY": "b", "MAX_ATTEMPTS": 1}.items():
+        monkeypatch.setenv(f"AWS_{name}", str(value))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with TCPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
+        server.socket = server_context(cert, key).wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            with pytest.raises(S3Error, match=r"Unsupported method|Not Implemented"):  # The handshake worked.
+                S3Client(f"https://127.0.0.1:{server.server_address[1]}").delete("s3://bucket/key")
+        finally:
+            server.shutdown()
 
 
 def test_refused_certificate_is_loaded_once_it_becomes_valid(
