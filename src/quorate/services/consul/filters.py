@@ -353,6 +353,8 @@ def compile_pattern(pattern: str) -> Callable[[str], bool]:
     Raises:
         FilterError: The pattern is malformed or too large. The returned function raises it if a text is too long.
     """
+    if re.fullmatch(r"[\w-]*", pattern, re.ASCII):  # `consul event -service=web` must work without google-re2.
+        return lambda text: pattern in text
     regex = _compile_regex(pattern, _complexity(pattern))
     max_bytes = MAX_ITEM_WORK // regex.programsize
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.consul.filters import SERVICE, SERVICE_HEALTH, FilterError, compile_filter
+from quorate.services.consul.filters import SERVICE, SERVICE_HEALTH, FilterError, compile_filter, compile_pattern
 
 WEB = {"Service": "web", "Tags": ["a", "b"], "Meta": {"k": "v"}, "Port": 80, "EnableTagOverride": False}
 
@@ -93,3 +93,6 @@ def test_only_regular_expressions_need_re2(monkeypatch: pytest.MonkeyPatch) -> N
     assert compile_filter("Service == web and a in Tags", SERVICE)(WEB)
     with pytest.raises(FilterError, match=r"need google-re2.*pip install"):
         compile_filter("Service matches web", SERVICE)
+    assert [compile_pattern(name)("my-web-1") for name in ("", "web-1", "db")] == [True, True, False]
+    with pytest.raises(FilterError, match="need google-re2"):
+        compile_pattern("web.1")
