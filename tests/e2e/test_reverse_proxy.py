@@ -196,10 +196,11 @@ def test_checks_reach_neither_a_second_nor_an_advertised_address(site: Site) -> 
     def refused_count() -> int:
         return site.http.get(site.url("consul", "/v1/agent/checks")).text.count("is a listener of this cluster")
 
-    for port in (site.cluster.node(0).config.listen.addresses("etcd")[1].port, site.ports["objects"]):
-        check = {"Name": str(port), "TCP": f"127.0.0.1:{port}", "Interval": "1s"}
+    second, proxy_port = site.cluster.node(0).config.listen.addresses("etcd")[1], site.ports["objects"]
+    for address in (str(second), f"127.0.0.1:{proxy_port}", f"127.0.0.2:{proxy_port}"):
+        check = {"Name": address, "TCP": address, "Interval": "1s"}
         site.http.put(site.url("consul", "/v1/agent/check/register"), json=check).raise_for_status()
-    eventually(lambda: refused_count() == 2, "both checks are refused")
+    eventually(lambda: refused_count() == 3, "all checks are refused")
 
 
 def test_agent_uses_another_server_after_a_502(site: Site) -> None:

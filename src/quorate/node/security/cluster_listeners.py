@@ -66,7 +66,9 @@ class ClusterListeners:
         for name, text in (*config.advertise.items(), *(each for other in members for each in other.client_addresses)):
             if name in names:
                 with suppress(ValueError):  # The test server has port 0.
-                    listeners.append(_advertised_listener(text))
+                    # A proxy on this machine usually listens on all of its addresses.
+                    is_wildcard = text == config.advertise.get(name)
+                    listeners.append(replace(_advertised_listener(text), is_wildcard=is_wildcard))
         return OutboundPolicy(
             tuple(dict.fromkeys(listeners)),
             tuple(map(parse_destination, config.outbound.deny)),
