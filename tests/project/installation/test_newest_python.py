@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from scripts.install_venv import LOCK_FILE
+from tests.support.installation import smoke_check
 from tests.support.installation.resolver import create_venv
 from tests.support.paths import ROOT
 from tests.support.programs import require_program
@@ -33,4 +34,13 @@ def test_fast_unit_tests_pass_on_the_newest_python(tmp_path: Path) -> None:
     options = ["--quiet", "--tb=short", "--assert=plain", "-p", "no:cacheprovider"]
     command = [str(python), "-m", "pytest", *options, *FAST_UNIT_TESTS]
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.integration
+def test_smoke_check_passes_with_the_oldest_wheels_for_the_newest_python(tmp_path: Path) -> None:
+    """A wheel for the stable ABI can be installed on a Python that it does not support."""
+    options = ["--resolution", "lowest-direct", "--only-binary", ":all:", "--editable", "."]
+    python = create_venv(tmp_path, require_program(NEWEST_PYTHON), *options)
+    result = subprocess.run([python, smoke_check.__file__], cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
