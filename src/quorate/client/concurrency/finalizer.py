@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
+import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,9 +23,16 @@ class _OpenClients:
 
     def __init__(self) -> None:
         self.closers: set[Callable[[], None]] = set()
-        atexit.register(lambda: self)
+        self._is_exiting = not threading.main_thread().is_alive()
+        atexit.register(self._on_exit)
+
+    def _on_exit(self) -> None:
+        self._is_exiting = True
 
     def __del__(self) -> None:
+        # A handler that another one has registered never runs, but then the interpreter itself is the caller.
+        if not self._is_exiting and sys._getframe().f_back is not None:
+            return  # Since Python 3.13, `multiprocessing` discards all handlers when a forked child starts.
         for close in [*self.closers]:
             with suppress(TimeoutError):  # A callback blocks this client's thread, so its leases have to expire.
                 close()

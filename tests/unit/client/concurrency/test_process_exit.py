@@ -11,10 +11,13 @@ import sysconfig
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from types import SimpleNamespace
+from unittest.mock import Mock
+from weakref import WeakValueDictionary
 
 import pytest
 
 import quorate
+from quorate.client.concurrency import finalizer
 from tests.support.client.visits import Visits
 from tests.support.deadlines import scaled
 from tests.support.paths import ROOT
@@ -51,6 +54,17 @@ def test_clients_connect_by_name_after_the_main_thread(quorate_server: quorate.S
     assert (result.returncode, result.stdout.split()) == (0, steps), result.stderr
     assert "Traceback" not in result.stderr
     assert_released(*steps)
+
+
+def test_client_stays_open_when_the_exit_handlers_are_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`multiprocessing` does this in a child, after a hook of `os.register_at_fork` may have created a client."""
+    handlers: list[object] = []
+    monkeypatch.setattr(finalizer, "atexit", SimpleNamespace(register=handlers.append))
+    monkeypatch.setattr(finalizer, "_BY_PROCESS", WeakValueDictionary())
+    client, close = Mock(), Mock()
+    finalizer.close_automatically(client, close)
+    handlers.clear()
+    close.assert_not_called()
 
 
 def serve_one_request_and_stop(server: quorate.Server, command: list[str]) -> None:
