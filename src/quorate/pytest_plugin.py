@@ -147,7 +147,7 @@ class _StandardLibraryFirst:
         """The standard modules that Quorate has imported, and whose names in `sys.modules` belong to the user."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith("quorate."):
+        if not name.startswith(("quorate.", "prometheus_client.")):  # A server imports the latter on first use.
             return None
         earlier = takewhile(lambda entry: entry != os.path.dirname(os.__file__), sys.path)
         directories = [entry for entry in earlier if _standard_names_in(os.path.abspath(entry))]

@@ -35,7 +35,7 @@ class Outbox(quorate.Object):
         self.sender = sender
 """
 TESTS = """
-import queue, pytest, quorate
+import queue, pytest, quorate, socket
 from quorate.testing.cluster import Cluster
 
 def check(objects):
@@ -43,8 +43,11 @@ def check(objects):
     assert any(outbox.sender == "ann" for outbox in objects.watch(queue.Outbox, "a"))
 
 @pytest.mark.quorate(objects=[queue.Outbox])
-def test_in_process(quorate_objects):
+def test_in_process(quorate_objects, quorate_server):
     check(quorate_objects)
+    with socket.create_connection(quorate_server.address.split(":")) as connection:
+        connection.sendall(b"GET /metrics HTTP/1.1\\r\\nHost: localhost\\r\\n\\r\\n")
+        assert b" 200 " in connection.recv(100)
 
 def test_cluster():
     with Cluster(objects="queue.py") as cluster, quorate.Objects(cluster.objects) as objects:
@@ -54,12 +57,18 @@ def test_cluster():
 
 def test_fixtures_serve_modules_with_standard_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = {"queue": QUEUE, "secrets": "SENDER = 'ann'", "email": "1 / 0", "types": "1 / 0", "test_outbox": TESTS}
-    for name, text in files.items():
+    for name, text in {**files, "http": ""}.items():
         (tmp_path / f"{name}.py").write_text(text)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # Other plugins would import the standard `queue` first.
     command = [sys.executable, "-P", "-m", "pytest", "-p", "quorate.pytest_plugin"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert "2 passed" in result.stdout, result.stdout + result.stderr
+
+
+def test_client_can_be_imported_next_to_a_queue_module(tmp_path: Path) -> None:
+    (tmp_path / "queue.py").touch()
+    command = [sys.executable, "-c", "from quorate import Client, Objects"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=TIMEOUT_S)
 
 
 def test_serve_shows_why_a_worker_cannot_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
