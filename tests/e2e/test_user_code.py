@@ -20,10 +20,17 @@ QUEUE = """
 import quorate
 from secrets import SENDER
 
+def sender() -> str:
+    return SENDER
+
 @quorate.activity
 def send() -> str:
     import smtplib  # It imports the standard `email`.
-    return SENDER
+    if __name__ == "queue":  # pytest has imported this file in place of the module that a pool needs.
+        return sender()
+    import multiprocessing
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.apply(sender)
 
 class Outbox(quorate.Object):
     sender: str = ""

@@ -192,6 +192,14 @@ def load(code: Path, source: bytes | None = None) -> UserCode:
     return user_code
 
 
+def make_importable(code: Path) -> None:
+    """Give the user's modules the same names as `load` does, without importing them."""
+    location = locate_code(code.absolute())
+    with suppress(OSError, SyntaxError, ValueError):  # The file has changed. An import of it reports the error.
+        root = _find_root(location, location.file.read_bytes())
+        add_import_root(root, ".".join(location.path.relative_to(root).parts))
+
+
 def _describe_missing_module(code: Path) -> str:
     if code.is_file():
         return f"{code} is not a Python file: its name must end with .py"
