@@ -24,6 +24,7 @@ from quorate.services.common.shard_map import ShardMap
 from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from tests.support.marks import soak
 
 ATTEMPT = Attempt(b"id", 0, 1)
 PREPARE = 1, Prepare(ATTEMPT, Commit(()))
@@ -137,10 +138,16 @@ def test_shards_are_recovered_and_checked(protocol: str) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
-def test_sharded_run_is_deterministic_and_passes_under_all_faults(protocol: str) -> None:
-    options = PlanOptions(protocol, "objects", nodes=4, operations_per_s=40, duration_s=8, shards=3)
+@pytest.mark.parametrize(("nodes", "shards", "clients"), [(3, 2, 3), *soak((4, 3, 10))])
+def test_sharded_run_is_deterministic_and_passes_under_all_faults(
+    protocol: str, nodes: int, shards: int, clients: int
+) -> None:
+    options = PlanOptions(
+        protocol, "objects", nodes=nodes, clients=clients, operations_per_s=4 * clients, duration_s=8, shards=shards
+    )
     first, second = run_seed(0, options), run_seed(0, options)
     assert first.violation is None
+    assert first.plan.injections and first.coverage["cross-shard commits"]
     assert first.digest == second.digest
 
 

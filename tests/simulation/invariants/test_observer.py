@@ -38,6 +38,7 @@ from quorate.services.zookeeper.store.commands import create_session, write
 from quorate.services.zookeeper.store.store import ZooKeeperStore
 from quorate.services.zookeeper.store.tree import EPHEMERAL, Result
 from quorate.storage.wal.log import WriteAheadLog
+from tests.support.marks import soak
 
 NODES = 3
 SETTINGS = ClusterSettings(
@@ -112,10 +113,11 @@ class ClusterRun:
 
 
 @pytest.mark.integration
-def test_no_false_positives_under_crashes_and_message_faults() -> None:
+@pytest.mark.parametrize("rounds", [4, *soak(8)])
+def test_no_false_positives_under_crashes_and_message_faults(rounds: int) -> None:
     run = ClusterRun(1)
     run.leader()
-    for _ in range(8):
+    for _ in range(rounds):
         before = run.written
         run.message_faults.rates = run.random.choice(
             (None, MessageFaultRates(dropped=0.05, delayed=0.1, duplicated=0.1, max_delay_s=0.3))

@@ -98,7 +98,7 @@ def test_small_cluster_passes_without_faults(nodes: int) -> None:
 
 @pytest.mark.integration
 def test_recording_does_not_change_the_run() -> None:
-    plan = generate_plan(3, SHORT)
+    plan = generate_plan(3, replace(SHORT, operations_per_s=50))
     recorded, plain = run(plan, record=True), run(plan)
     assert recorded.digest == plain.digest
     assert recorded.coverage == plain.coverage
@@ -125,7 +125,7 @@ def test_run_is_independent_of_earlier_runs_in_process() -> None:
 def test_run_is_independent_of_hash_seed() -> None:
     script = (
         "from quorate.lab.simulation.runner.run import PlanOptions, run_seed; "
-        "print(run_seed(5, PlanOptions(duration_s=8.0)).digest)"
+        "print(run_seed(5, PlanOptions(duration_s=8.0, operations_per_s=50)).digest)"
     )
     digests = {
         subprocess.run(

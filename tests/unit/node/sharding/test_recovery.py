@@ -415,6 +415,7 @@ def test_full_disk_of_another_shard_does_not_block_the_recovery() -> None:
     start_recovery(cluster, lost)
 
     cluster.wait_until(lambda: store_of(cluster).sharding.active_recovery is None, 20)
+    cluster.sleep(0.1)  # If the test ended before the resulting tasks start, Python would warn about their coroutines.
 
 
 def test_survivor_reports_that_it_has_no_space_to_save_its_evicted_entries(caplog: pytest.LogCaptureFixture) -> None:
