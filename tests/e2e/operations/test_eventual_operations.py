@@ -178,7 +178,8 @@ def test_backup_and_removal_warn_about_a_node_that_is_frozen_or_cannot_serve(
     first, _, third = cluster.nodes
     save = ("snapshot", "save", backup, "--force", "--endpoint", str(first.config.listen.admin))
     call(third, "ann/add", "all", item="tea")
-    third.suspend()
+    eventually(lambda: not cluster.command("leader", "transfer", "--to", "2").returncode, "node 2 leads")
+    third.suspend()  # The backup starts before the next election.
     assert "warning: node 2" in quorate(*save).stderr
     assert "warning: node 2" in quorate("snapshot", "inspect", backup).stderr
     restart_without_objects(cluster, third)

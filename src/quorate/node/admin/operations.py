@@ -58,6 +58,7 @@ from quorate.storage.snapshots import SnapshotInfo
 PROBE_TIMEOUT_S: Final = 2.0
 CHANGE_WAIT_TIMEOUT_S: Final = 10.0
 READ_INDEX_TIMEOUT_S: Final = 10.0
+READ_INDEX_RETRY_S: Final = 0.1
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 
 
@@ -513,11 +514,16 @@ def _with_risk(verdict: ChangeAssessment, risk: WriteLossRisk) -> ChangeAssessme
 
 
 async def _catch_up(group: ReplicatedGroup) -> None:
-    if not await wait_until_caught_up(group):
+    try:
+        async with asyncio.timeout(READ_INDEX_TIMEOUT_S):
+            # Every election fails the pending read index requests, although the quorum is intact.
+            while not await wait_until_caught_up(group):  # noqa: ASYNC110
+                await asyncio.sleep(READ_INDEX_RETRY_S)
+    except TimeoutError:
         raise SnapshotError(
             f"this node cannot confirm that it is up to date: no leader of {group.service_name} responded (if the "
             "quorum is permanently lost, use `quorate recover`)"
-        )
+        ) from None
 
 
 async def wait_until_caught_up(group: ReplicatedGroup) -> bool:
