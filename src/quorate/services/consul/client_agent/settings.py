@@ -53,7 +53,7 @@ FIXED_SETTINGS: Final[MappingProxyType[str, Any]] = MappingProxyType(
         **dict.fromkeys(("translate_wan_addrs", "discard_check_output", "enable_agent_tls_for_checks"), False),
         **dict.fromkeys(("enable_central_service_config", "use_streaming_backend"), False),
         **dict.fromkeys(("dns_config.use_cache", "dns_config.disable_compression", "http_config.use_cache"), False),
-        **dict.fromkeys(("acl.enable_token_replication", "verify_incoming_rpc"), False),
+        **dict.fromkeys(("acl.enable_token_replication", "verify_incoming_https", "verify_incoming_rpc"), False),
         **dict.fromkeys(("ports.grpc", "ports.grpc_tls"), -1),
         **dict.fromkeys(("bootstrap_expect", "log_rotate_bytes", "log_rotate_max_files"), 0),
         **dict.fromkeys(("log_file", "pid_file", "segment"), ""),
