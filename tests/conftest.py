@@ -16,9 +16,11 @@ pytest_plugins = ["tests.support.durations", "tests.support.targets"]
 
 YOUNG_GC_THRESHOLD = 25_000
 """The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""
+LONGEST_FILES = ("test_console.py", "test_incidents.py", "test_kazoo_suite.py", "test_newest_python.py")
+"""Each of these occupies a worker for several minutes (see build/durations), so they start first."""
 
 # Each run tries different examples. `make soak` repeats all property tests with the larger profile.
-settings.register_profile("quorate", max_examples=30, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("quorate", max_examples=30, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("soak", settings.get_profile("quorate"), max_examples=200)
 settings.load_profile("quorate")
 
@@ -61,6 +63,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     files_with_processes = {item.path for item in items if item.get_closest_marker("processes") is not None}
 
     def rank(item: pytest.Item) -> int:
+        if item.path.name in LONGEST_FILES:
+            return -1
         directories = set(item.nodeid.partition("::")[0].split("/"))
         if directories & {"docs", "compat", "e2e", "simulation"}:
             return 0 if "docs" in directories else 1  # the slowest files

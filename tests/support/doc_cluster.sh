@@ -43,9 +43,9 @@ systemctl() {
     fi
 }
 
-# Repeat a command until it succeeds, for up to 60 seconds.
+# Repeat a command until it succeeds, for up to RETRY_TIMEOUT_S, which doc_pages.py sets.
 retry() {
-    local deadline=$((SECONDS + 60))
+    local deadline=$((SECONDS + RETRY_TIMEOUT_S))
     until "$@" >.retry 2>&1; do
         ((SECONDS < deadline)) || { cat .retry node-*.log; return 1; }
         sleep 0.5

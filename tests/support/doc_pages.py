@@ -241,7 +241,9 @@ def run_page(page: Page, directory: Path) -> None:
     for name in ("deploy", "examples"):
         (directory / name).symlink_to(ROOT / name)
     os.environ.update(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}", PYTHONUNBUFFERED="1")
-    os.environ["ETCDCTL_DIAL_TIMEOUT"] = "20s"  # On a busy machine, a login can take longer than the default of 2 s.
+    os.environ["RETRY_TIMEOUT_S"] = f"{scaled(60):.0f}"
+    # On a busy machine, a login can take longer than the default of 2 s.
+    os.environ["ETCDCTL_DIAL_TIMEOUT"] = f"{scaled(20):.0f}s"
     # Quorate has a pytest plugin, so pytest would rewrite the assertions of all its modules.
     os.environ["PYTEST_ADDOPTS"] = " ".join(["--assert=plain", *(f"-p no:{name}" for name in UNUSED_PYTEST_PLUGINS)])
     gc.set_threshold(25_000)  # as in a node
@@ -254,7 +256,8 @@ def run_isolated(path: Path) -> subprocess.CompletedProcess[str]:
     """Run the page in new namespaces and a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="quorate-page-") as directory:
         # The shell is process 1 of the namespace. It reaps orphaned processes, and Python keeps its normal signals.
-        init = ["sh", "-c", '"$@"; exit $?', "sh"]
+        # It also ends and reaps the page's servers. If the kernel did that, their CPU time would not be recorded.
+        init = ["sh", "-c", '"$@"; code=$?; [ $$ = 1 ] && kill -KILL -1 2>/dev/null && sleep 0.1; exit $code', "sh"]
         command = [*NEW_NAMESPACES, *init, sys.executable, "-m", __spec__.name, str(path.absolute()), directory]
         return subprocess.run(
             command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=scaled(240)

@@ -54,7 +54,7 @@ def _uses_simulated_cluster(module: str) -> bool:
     if not module.startswith("tests."):
         return module.startswith(("quorate.lab.simulation.harness.", "quorate.lab.simulation.runner."))
     imported = {each.__module__ for each in vars(sys.modules[module]).values() if isclass(each) or isfunction(each)}
-    return any(map(_uses_simulated_cluster, imported - {module}))
+    return any(map(_uses_simulated_cluster, filter(None, imported - {module})))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -70,7 +70,7 @@ def test_every_test_in_scope_passes(suite: Path, tmp_path: Path) -> None:
     require_modules("aiohttp", "requests")
     report = tmp_path / "report.xml"
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
-    command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin"]
+    command += [f"--timeout={scaled(90)}", "-p", "tests.support.consul.py_consul_plugin"]
     command += ["-p", "pytest_timeout", "-p", "pytest_asyncio.plugin"]  # The other plugins are slow to import.
     command += [f"tests/{module}.py" for module in MODULES]
     path = os.pathsep.join(filter(None, [str(CACHE / "plugins"), os.environ.get("PYTHONPATH")]))

@@ -28,7 +28,8 @@ def test_kazoo_suite_passes(tmp_path: Path) -> None:
     report = tmp_path / "report.xml"
     # An empty configuration file keeps this project's pytest settings away from kazoo's tests.
     (tmp_path / "pytest.ini").touch()
-    command = [sys.executable, "-m", "pytest", "-q", "-c", "pytest.ini", f"--junit-xml={report}", "--timeout=180"]
+    command = [sys.executable, "-m", "pytest", "-q", "-c", "pytest.ini", f"--junit-xml={report}"]
+    command += [f"--timeout={scaled(180)}"]
     command += ["-p", "pytest_timeout", "-p", "tests.support.zookeeper.kazoo_plugin"]
     command += ["--pyargs", "kazoo.tests"]
     # kazoo's leak checks count the objects of any class named TreeNode. The plugin of schemathesis imports Hypothesis,

@@ -15,6 +15,7 @@ import quorate
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, pause, running
 from tests.support.e2e.shards import change
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.marks import soak
 
 pytestmark = pytest.mark.processes
 
@@ -134,10 +135,13 @@ class Clients:
         assert not self.has_failed
 
 
-def test_no_request_fails_during_rollouts_and_rollbacks(make_cluster: MakeCluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("shard_count", [4, *soak(12)])
+def test_no_request_fails_during_rollouts_and_rollbacks(
+    make_cluster: MakeCluster, tmp_path: Path, shard_count: int
+) -> None:
     first_path = write_release(tmp_path, FIRST)
     cluster = make_cluster(6, {"objects": {"code": str(first_path)}}, services=["objects"]).start()
-    change(cluster, "shard", "reshard", "--shards", "12")
+    change(cluster, "shard", "reshard", "--shards", str(shard_count))
     clients, configs = Clients(cluster), [node.config_path.read_text() for node in cluster.nodes]
 
     def deploy(node: Node, source: str) -> None:

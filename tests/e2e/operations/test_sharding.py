@@ -102,11 +102,12 @@ def restore(make_cluster: MakeCluster, name: str, backup: Path) -> Cluster:
     return restored
 
 
+@pytest.mark.parametrize("shard_count", [4, *soak(16)])
 def test_total_never_changes_through_crashes_membership_changes_and_resharding(
-    make_cluster: MakeCluster, tmp_path: Path
+    make_cluster: MakeCluster, tmp_path: Path, shard_count: int
 ) -> None:
     cluster = start_cluster(make_cluster, 6)
-    change(cluster, "shard", "reshard", "--shards", "16")
+    change(cluster, "shard", "reshard", "--shards", str(shard_count))
     transfers, backups = Transfers(cluster), [tmp_path / "steady", tmp_path / "resharding"]
 
     def add_node() -> None:
@@ -115,8 +116,9 @@ def test_total_never_changes_through_crashes_membership_changes_and_resharding(
         change(cluster, "member", "add", "6", node.peer)
         cluster.wait_until_joined(6)
         change(cluster, "member", "promote", "6", "--force")
+        share = 3 * shard_count // 7
         eventually(
-            lambda: shard_list(cluster)["nodes"][-1]["replica_count"] >= 6, "node 6 has its share", CHANGE_TIMEOUT_S
+            lambda: shard_list(cluster)["nodes"][-1]["replica_count"] >= share, "node 6 has its share", CHANGE_TIMEOUT_S
         )
 
     def remove_node() -> None:
@@ -124,10 +126,10 @@ def test_total_never_changes_through_crashes_membership_changes_and_resharding(
         cluster.mark_removed(cluster.node(1))
 
     def double_shards() -> None:
-        change(cluster, "shard", "reshard", "--shards", "32", "--no-wait")
+        change(cluster, "shard", "reshard", "--shards", str(2 * shard_count), "--no-wait")
         change(cluster, "snapshot", "save", str(backups[1]))
         crash(cluster, cluster.node(0))
-        change(cluster, "shard", "reshard", "--shards", "32")
+        change(cluster, "shard", "reshard", "--shards", str(2 * shard_count))
 
     with running(transfers.run):
         transfers.during("steady", lambda: None)
@@ -139,7 +141,7 @@ def test_total_never_changes_through_crashes_membership_changes_and_resharding(
         transfers.during("reshard, backup and kill", double_shards)
     transfers.check(cluster)
     shards = shard_list(cluster)["shards"]
-    assert [shard["slot_count"] for shard in shards] == [512] * 32
+    assert [shard["slot_count"] for shard in shards] == [8192 // shard_count] * 2 * shard_count
     assert all(len(shard["replicas"]) == 3 and 1 not in shard["replicas"] for shard in shards)
     cluster.close()
     for backup in backups:

@@ -12,6 +12,7 @@ would hide a state machine that depends on the order of a set.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import gc
@@ -25,6 +26,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Sequence
 from typing import Any, Final
@@ -33,6 +35,7 @@ from quorate.common.compilation.finder import use_compiled
 from tests.support.paths import ROOT
 
 HASH_SEED_COUNT: Final = 3
+POLL_INTERVAL_S: Final = 0.02
 MAX_FDS: Final = 4
 """A request carries its connection, stdout, stderr and at most one further file descriptor."""
 MAX_REQUEST_BYTES: Final = 1 << 18
@@ -62,6 +65,13 @@ class ForkServer:
         with server_end:
             command = [sys.executable, "-m", __name__, kind]
             self._process = subprocess.Popen(command, cwd=ROOT, stdin=server_end.fileno(), start_new_session=True)
+        atexit.register(self._stop)
+
+    def _stop(self) -> None:
+        """Reap the server, which adds the CPU time of its children to that of this process."""
+        self._requests.close()
+        self._process.kill()
+        self._process.wait()
 
     def start(self, arguments: Sequence[str], fds: Sequence[int]) -> ForkedProcess:
         """Run `quorate ARGUMENTS` in a new session. `fds` become its file descriptors 1, 2 and so on."""
@@ -102,7 +112,7 @@ class ForkedProcess:
         while (exit_code := self.poll()) is None:
             if timeout is not None and time.monotonic() - start_s > timeout:
                 raise subprocess.TimeoutExpired("quorate", timeout)
-            time.sleep(0.02)
+            threading.Event().wait(POLL_INTERVAL_S)
         return exit_code
 
     def send_signal(self, number: int) -> None:

@@ -42,7 +42,7 @@ class Prometheus:
             "tls_config": tls_config,
             "static_configs": [{"targets": targets, "labels": {"cluster": "tested"}}],
         }
-        intervals = {"scrape_interval": "1s", "evaluation_interval": "500ms"}
+        intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
         config = {"global": intervals, "rule_files": ["alerts.yml"], "scrape_configs": [job]}
         (directory / "prometheus.yml").write_text(json.dumps(config))
         self._reservation = PortReservation()
