@@ -18,6 +18,7 @@ from quorate.client.shared.session import mark_expired
 from quorate.common.runtime.format_version import UnknownFormatError
 from quorate.common.runtime.loop_thread import LoopThread
 from quorate.errors import CannotStart, NodeStopped
+from quorate.net.port_reservation import loopback_ports
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, StorageConfig, make_config
 from quorate.node.group_manager import HostedService
@@ -218,7 +219,12 @@ class Server:
             raise RuntimeError("the server is already running")
         self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
         try:
-            self._thread.call(self._start())
+            # The kernel would choose ephemeral ports, which any other socket may get while the server is stopped.
+            with loopback_ports(len(self._ports) + 1) as free_ports:
+                self._ports = {name: port or free_ports.pop() for name, port in self._ports.items()}
+                if self._code is not None:
+                    self._objects_address = Address(HOST, self._objects_address.port or free_ports.pop())
+                self._thread.call(self._start())
         except BaseException:
             self.stop()
             raise
@@ -353,15 +359,7 @@ class Server:
             await _wait_until_serving(group, node)
         for group in node.groups():
             if isinstance(group.frontend, EtcdFrontend):
-                self._ports["etcd"] = group.frontend.port
                 group.frontend.lessor.keepalives.track_streams()
-            elif isinstance(group.frontend, ZooKeeperFrontend):
-                self._ports["zookeeper"] = group.frontend.listener.port
-            elif isinstance(group.frontend, ConsulFrontend):
-                self._ports |= {"consul": group.frontend.port, "dns": group.frontend.dns_port}
-        for hosted in node.routers():
-            if isinstance(hosted.router, ObjectsRouter) and isinstance(hosted.router.listener, HttpListener):
-                self._objects_address = Address(HOST, hosted.router.listener.port)
         bound = self._ports | {"objects": self._objects_address.port}
         node.cluster_listeners.own |= {name: str(Address(HOST, port)) for name, port in bound.items()}
 

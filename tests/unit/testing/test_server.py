@@ -23,6 +23,7 @@ from kazoo.client import KazooClient, KazooState
 import quorate
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.net.port_reservation import PORTS
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
@@ -115,6 +116,7 @@ def test_restart_keeps_data_and_addresses() -> None:
     with server, quorate.Client(server.address) as client:
         client.put("a", "1")
     addresses = server.address, server.zookeeper
+    assert int(server.dns.partition(":")[2]) in PORTS, "another socket could take an ephemeral port"
     with server, quorate.Client(addresses[0]) as client, quorate.Server() as another:
         assert (server.address, server.zookeeper) == addresses
         assert client.get("a") is not None
