@@ -31,7 +31,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # If pytest loaded its plugins automatically, it would rewrite the assertions of their whole packages, including Quorate.
 PLUGINS := --disable-plugin-autoload -p xdist.plugin -p pytest_timeout -p _hypothesis_pytestplugin -p quorate.pytest_plugin
 PYTEST = MAKEFLAGS= $(BIN)/pytest $(PLUGINS) -n 4 --dist loadgroup --no-loadscope-reorder --durations-file=build/durations/$@.tsv
-FAST_TESTS := -m 'not integration and not soak'
+FAST_TESTS := -m 'not integration and not soak' --ignore=tests/compat --ignore=tests/e2e
 
 .PHONY: help
 help:
@@ -221,5 +221,5 @@ $(addprefix $(VENV)/.stamp-,run compile dev integration bench): $(VENV)/.stamp-%
 
 # Cache pytest's assertion rewriting once, so that the workers do not each repeat it.
 $(VENV)/.stamp-imported: $(VENV)/.stamp-dev
-	@$(BIN)/pytest $(PLUGINS) --collect-only -q >/dev/null || true  # `make test` reports any errors
+	@$(BIN)/pytest $(PLUGINS) --collect-only -qq $(FAST_TESTS) >/dev/null || true  # `make test` reports any errors
 	@touch $@

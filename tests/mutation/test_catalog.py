@@ -49,6 +49,7 @@ def test_seed_file_is_sorted_and_names_only_existing_mutants() -> None:
 
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
+@pytest.mark.integration
 def test_mutant_applies_and_changes_syntax_tree(mutant: Mutant) -> None:
     assert mutant.changes
     for module in mutant.modules():

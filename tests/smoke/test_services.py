@@ -112,6 +112,7 @@ def test_object_transactions_continue_after_a_failover(cluster: Cluster) -> None
         assert [objects.get(bank.Account, key).money for key in ("alice", "bob")] == [-7, 7]
 
 
+@pytest.mark.integration
 def test_eventual_objects_accept_writes_without_a_quorum_and_merge(make_cluster: MakeCluster) -> None:
     first, second = (pair := start_cluster(make_cluster, nodes=2)).nodes
     call(first, "alice/add", "all", item="tea")

@@ -41,6 +41,7 @@ def documented() -> dict[str, griffe.Object]:
     return {path: python_api.resolve(package.modules_collection[path]) for path in python_api.documented_paths()}
 
 
+@pytest.mark.integration
 def test_python_api_is_complete(documented: dict[str, griffe.Object]) -> None:
     """Run the checks in one test, so that parallel workers do not each parse the package."""
     assert list(undocumented_exports(documented)) == []

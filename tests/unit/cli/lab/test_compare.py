@@ -170,6 +170,7 @@ def test_report_is_complete_and_self_contained(results: ComparisonResults, tmp_p
     assert (directory / JSON_FILE).read_bytes() == results_to_json(OPTIONS, results, REAL_RESULTS)
 
 
+@pytest.mark.integration
 def test_results_serialize_to_json(results: ComparisonResults) -> None:
     document = json.loads(results_to_json(OPTIONS, results, []))
     assert document["options"]["seed"] == 0

@@ -44,6 +44,7 @@ def post(port: int, link: str, action: str = "", headers: dict[str, str] | None 
         "scenario=choosing&at=5",
     ],
 )
+@pytest.mark.integration
 def test_server_and_command_line_give_the_same_digest(port: int, link: str) -> None:
     view = json.loads(post(port, link, "step")[1])
     result = invoke_cli("", "lab", "--replay", f"http://127.0.0.1:{port}/#{view['link']}")

@@ -41,6 +41,7 @@ def round_trip(annotation: Any, value: Any) -> Any:
     return decoded["value"]
 
 
+@pytest.mark.integration
 @given(annotation_cases, st.data())
 def test_value_of_the_declared_type_round_trips(case: Case, data: st.DataObject) -> None:
     annotation, values = case
