@@ -28,8 +28,8 @@ PACKAGES = (
 @pytest.mark.timeout(0)  # Each of the inner tests has its own timeout.
 def test_fast_unit_tests_pass_on_the_newest_python(tmp_path: Path) -> None:
     python = create_venv(tmp_path / "venv", require_program(NEWEST_PYTHON), "--constraint", LOCK_FILE, *PACKAGES)
-    # The compiled modules belong to another interpreter.
-    inherited = ("QUORATE_COMPILED", "PYTEST_")
+    # The compiled modules belong to another interpreter, and a node would warn about the second variable.
+    inherited = ("QUORATE_COMPILED", "QUORATE_REQUIRE_PROGRAMS", "PYTEST_")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}
     options = ["--quiet", "--tb=short", "--assert=plain", "-p", "no:cacheprovider"]
     command = [str(python), "-m", "pytest", *options, *FAST_UNIT_TESTS]

@@ -168,10 +168,6 @@ class ConsulFrontend(ComponentHost):
     def port(self) -> int:
         return self.server.listener.port
 
-    @property
-    def dns_port(self) -> int:
-        return self.backend.component(DnsListener).server.port
-
     async def enable_outbound(self) -> bool:
         try:
             await self.backend.submit(ResumeProbes())
