@@ -189,15 +189,17 @@ def test_stop_raises_error_that_crashed_server(monkeypatch: pytest.MonkeyPatch) 
 def test_server_leaves_process_state_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def state() -> object:
         handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
-        return handlers, gc.get_threshold(), gc.get_freeze_count(), logging.root.handlers
+        return handlers, gc.get_threshold(), logging.root.handlers
 
     monkeypatch.chdir(tmp_path)
     with quorate.Server():
         """Start a server once so that lazy imports do not affect the comparison."""
+    frozen_count = gc.get_freeze_count()
     before, threads, open_files = state(), set(threading.enumerate()), len(os.listdir("/dev/fd"))
     with quorate.Server() as server, quorate.Server("data"), zookeeper_client(server.zookeeper) as client:
         client.create("/a")
     assert state() == before
+    assert 0 < gc.get_freeze_count() <= frozen_count  # Frozen objects of earlier tests may be freed.
     # Threads and files left over from earlier tests may be closed in the meantime.
     assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= open_files
     assert os.listdir() == ["data"]

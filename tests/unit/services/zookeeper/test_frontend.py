@@ -722,13 +722,15 @@ def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
 def test_two_thousand_idle_connections_do_not_disturb_a_busy_one() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            idle = [await RawClient.dial(cluster.endpoints[0]) for _ in range(2_000)]
+            # The node accepts none of these before the next await, so their handshake timeouts start together.
+            host, port = cluster.endpoints[0].split(":")
+            idle = [socket.create_connection((host, int(port))) for _ in range(2_000)]
             raw = await RawClient.open(cluster.endpoints[0])
             for number in range(100):
                 assert (await raw.call(number, Op.EXISTS, PathAndWatch(b"/", False).encode()))[0] == 0
             assert cluster.nodes[1].frontend.stats()["connections"] == 2_001
             for connection in idle:
-                connection.writer.transport.abort()
+                connection.close()
 
     on_asyncio(work)
 
