@@ -9,8 +9,10 @@ from __future__ import annotations
 import inspect
 import os
 import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from random import SystemRandom
 from typing import (
     Any,
     Concatenate,
@@ -42,6 +44,7 @@ from quorate.client.shared.config import (
     tls_context,
 )
 from quorate.client.shared.tls import require_picklable
+from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import (
     InvalidCommand,
     QuorateError,
@@ -87,6 +90,10 @@ class ObjectsOptions(TypedDict, total=False):
     """Path to a PEM file with the client's private key, unless `cert` contains it."""
     tls: ssl.SSLContext
     """A TLS context to use instead of `ca`, `cert` and `key`."""
+    random: RandomSource
+    """The source of all randomness, for reproducible simulations. Two clients must never have the same seed."""
+    wall_clock: Callable[[], float]
+    """Returns the Unix time in seconds, for idempotency keys. Defaults to `time.time`."""
 
 
 _PickledClient = tuple[list[str], ObjectsOptions, dict[str, Any]]
@@ -136,12 +143,18 @@ class AsyncObjects:
             tls = tls_context(cast(ClientOptions, files))
         self._tls = tls
         self._urls = urls
-        self._options = options
+        self._options = options.copy()
+        self._options.pop("random", None)  # A copy of a seeded generator would repeat this client's idempotency keys.
         # A token from a file may end in a newline.
         auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
-        self._nodes = NodePool(urls, tls, auth_headers)
+        self._nodes = NodePool(urls, tls, auth_headers, options.get("random") or SystemRandom())
         self._timeout_s = options.get("timeout", 10.0)
-        self._sender = RequestSender(self._nodes, self._timeout_s, options.get("eventual_consistency", "one"))
+        self._sender = RequestSender(
+            self._nodes,
+            self._timeout_s,
+            options.get("eventual_consistency", "one"),
+            options.get("wall_clock", time.time),
+        )
         self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
 
     def __getstate__(self) -> _PickledClient:

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from quorate.client.shared.slot_cache import SlotCache
+from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
 from quorate.net.http1.client import HttpClient
 
@@ -37,7 +38,9 @@ class _NodeList(msgspec.Struct):
 class NodePool:
     """The configured and discovered nodes of one client, with their connections and the preferences among them."""
 
-    def __init__(self, urls: Sequence[str], tls: ssl.SSLContext | None, auth_headers: dict[str, str]) -> None:
+    def __init__(
+        self, urls: Sequence[str], tls: ssl.SSLContext | None, auth_headers: dict[str, str], random: RandomSource
+    ) -> None:
         """Each item of `urls` may list several URLs with commas. Raises `ValueError` if one is invalid."""
         self._nodes = [_make_http_client(url.strip(), tls) for item in urls for url in item.split(",")]
         if not self._nodes:
@@ -47,6 +50,7 @@ class NodePool:
         self._responsive = [*self._nodes]
         """The nodes over which reads are spread. One that is new or has failed must first respond to a probe."""
         self._tls = tls
+        self.random: Final = random
         self.auth_headers: Final = auth_headers
         self._discovery_task: asyncio.Task[None] | None = None
         self._next_discovery_s = 0.0
@@ -58,7 +62,7 @@ class NodePool:
         """The node for eventually consistent objects, by level. Level `one` stays on a node that is cut off."""
         self.slots = SlotCache(self._node_for_url, self.auth_headers)
         self.is_closed = False
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], None] = {}
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -66,8 +70,8 @@ class NodePool:
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that holds a connection, and that `close` cancels."""
         task = asyncio.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.remove)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
         return task
 
     async def close(self) -> None:

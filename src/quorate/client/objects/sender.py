@@ -16,7 +16,6 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from random import SystemRandom
 from types import MappingProxyType
 from typing import (
     Final,
@@ -108,7 +107,9 @@ class _Request:
 class RequestSender:
     """Retries one client's requests until their deadline, and keeps the session tokens from their responses."""
 
-    def __init__(self, nodes: NodePool, timeout_s: float, eventual_level: str) -> None:
+    def __init__(
+        self, nodes: NodePool, timeout_s: float, eventual_level: str, wall_clock: Callable[[], float] = time.time
+    ) -> None:
         """Raises `ValueError` if the timeout or the default level of eventually consistent classes is invalid."""
         self._nodes: Final = nodes
         self._read_count = 0
@@ -123,7 +124,8 @@ class RequestSender:
             raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
         self._causal_session = CausalSession()
         self._clock_offset_ms = 0
-        self._random = SystemRandom()
+        self._wall_clock = wall_clock
+        self._random = nodes.random
         self._primaries = PrimaryChooser(self._random, nodes.slots.range_of)
         self._in_flight: set[asyncio.Timeout] = set()
         self._probes: dict[tuple[HttpClient, bool], asyncio.Task[bool]] = {}
@@ -252,7 +254,7 @@ class RequestSender:
                 raise _unknown_eventual_write(request.method, request.path, "the first attempt was not confirmed")
             raise request.unknown_outcome("the cluster cannot tell whether it was executed", error) from error
         if step is NextStep.CORRECT_CLOCK:
-            self._clock_offset_ms = problem.now_ms - _now_ms()
+            self._clock_offset_ms = problem.now_ms - self._now_ms()
         elif step is NextStep.CHANGE_PRIMARY:
             request.failed_primaries[primary_slot(request.body, request.id)] = problem.shard
         if step is not NextStep.RETRY:
@@ -413,7 +415,10 @@ class RequestSender:
                 return slot not in failed and not (slots and slots.shard_of(slot) in failed.values())
 
             slot = self._primaries.choose(request.path, request.body, is_untried)
-        return make_request_id(_now_ms() + self._clock_offset_ms, self._random.getrandbits(64), slot)
+        return make_request_id(self._now_ms() + self._clock_offset_ms, self._random.randrange(0, 1 << 64), slot)
+
+    def _now_ms(self) -> int:
+        return int(self._wall_clock() * 1000)
 
 
 def _connection_error(node: HttpClient, error: OSError, reported_outage: str) -> Unavailable:
@@ -438,7 +443,3 @@ def _unknown_eventual_write(method: str, path: str, reason: str) -> OutcomeUnkno
 def _without_outcome(reason: str) -> str:
     """Remove a node's claim that it did not execute the request, because another attempt may have been executed."""
     return reason.removeprefix("not executed: ")
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -83,7 +83,9 @@ class Site:
 
 @pytest.fixture(autouse=True)
 def fixed_client_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.client.objects.sender._now_ms", lambda: 10**12)  # The nodes correct it.
+    monkeypatch.setattr(
+        "quorate.client.objects.sender.RequestSender._now_ms", lambda _: 10**12
+    )  # The nodes correct it.
 
 
 def test_client_sends_to_the_leader_and_forgets_a_stale_map_and_dropped_shards() -> None:

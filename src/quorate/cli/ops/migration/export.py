@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing, contextmanager, nullcontext
 from pathlib import Path
+from random import SystemRandom
 from typing import IO, TYPE_CHECKING
 
 import click
@@ -81,7 +82,7 @@ def export(
         raise click.UsageError("--ca and --cert need an https:// URL")
     headers = {"authorization": f"Bearer {load_token(token_file)}"} if token_file else {}
     try:
-        sender = RequestSender(NodePool(urls, tls, headers), timeout, "quorum")
+        sender = RequestSender(NodePool(urls, tls, headers, SystemRandom()), timeout, "quorum")
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     outcome = "the output is incomplete" if output is None else f"{output} was not written"

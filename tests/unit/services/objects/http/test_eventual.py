@@ -298,7 +298,7 @@ def test_client_sends_no_write_to_a_node_that_has_stopped_responding() -> None:
 
 def test_client_resends_a_read_but_never_a_write(healthy: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     now_ms = healthy.cluster.time_ms()
-    monkeypatch.setattr("quorate.client.objects.sender._now_ms", lambda: now_ms)
+    monkeypatch.setattr("quorate.client.objects.sender.RequestSender._now_ms", lambda _: now_ms)
     client = quorate.AsyncObjects([*healthy.urls.values()])
 
     def view(self: object) -> None: ...
