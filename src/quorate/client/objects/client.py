@@ -34,7 +34,7 @@ from quorate.client.concurrency.finalizer import close_automatically
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator, wrapping
 from quorate.client.objects.errors import TaskNotFound
-from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, NodePool
+from quorate.client.objects.node_pool import DEFAULT_ADDRESS, EventualConsistency, HttpClientFactory, NodePool
 from quorate.client.objects.sender import RequestSender
 from quorate.client.objects.watch import AsyncObjectWatch, EventReceiver, ObjectWatch
 from quorate.client.shared.config import (
@@ -49,7 +49,7 @@ from quorate.errors import (
     InvalidCommand,
     QuorateError,
 )
-from quorate.net.http1.client import ClientResponse
+from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.eventual_object import EventualObject
@@ -115,6 +115,9 @@ class AsyncObjects:
         ```
     """
 
+    _create_http_client: HttpClientFactory = HttpClient
+    """The simulator replaces this, in order to observe and disturb single attempts."""
+
     def __init__(
         self,
         address: str | Sequence[str] | None = None,
@@ -147,7 +150,9 @@ class AsyncObjects:
         self._options.pop("random", None)  # A copy of a seeded generator would repeat this client's idempotency keys.
         # A token from a file may end in a newline.
         auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
-        self._nodes = NodePool(urls, tls, auth_headers, options.get("random") or SystemRandom())
+        self._nodes = NodePool(
+            urls, tls, auth_headers, options.get("random") or SystemRandom(), self._create_http_client
+        )
         self._timeout_s = options.get("timeout", 10.0)
         self._sender = RequestSender(
             self._nodes,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import (
     Any,
     Final,
@@ -22,6 +22,7 @@ from quorate.common.security.tls_context import default_context
 from quorate.net.http1.client import HttpClient
 
 EventualConsistency = Literal["one", "session", "quorum", "all"]
+HttpClientFactory = Callable[[str, int, ssl.SSLContext | None], HttpClient]
 
 DEFAULT_ADDRESS: Final = "http://localhost:8000"
 MAX_DISCOVERY_INTERVAL_S: Final = 60.0
@@ -39,10 +40,15 @@ class NodePool:
     """The configured and discovered nodes of one client, with their connections and the preferences among them."""
 
     def __init__(
-        self, urls: Sequence[str], tls: ssl.SSLContext | None, auth_headers: dict[str, str], random: RandomSource
+        self,
+        urls: Sequence[str],
+        tls: ssl.SSLContext | None,
+        auth_headers: dict[str, str],
+        random: RandomSource,
+        create_client: HttpClientFactory = HttpClient,
     ) -> None:
         """Each item of `urls` may list several URLs with commas. Raises `ValueError` if one is invalid."""
-        self._nodes = [_make_http_client(url.strip(), tls) for item in urls for url in item.split(",")]
+        self._nodes = [_make_http_client(url.strip(), tls, create_client) for item in urls for url in item.split(",")]
         if not self._nodes:
             raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')
         self._configured_count = len(self._nodes)
@@ -50,6 +56,7 @@ class NodePool:
         self._responsive = [*self._nodes]
         """The nodes over which reads are spread. One that is new or has failed must first respond to a probe."""
         self._tls = tls
+        self._create_client: Final = create_client
         self.random: Final = random
         self.auth_headers: Final = auth_headers
         self._discovery_task: asyncio.Task[None] | None = None
@@ -160,14 +167,14 @@ class NodePool:
 
     def _node_for_url(self, url: str) -> HttpClient:
         """Return the client for a URL that a node has advertised, and add it to the known nodes if it is new."""
-        new = _make_http_client(url, self._tls)
+        new = _make_http_client(url, self._tls, self._create_client)
         node = next((node for node in self._nodes if node.url == new.url), new)
         if node is new:
             self._nodes.append(node)
         return node
 
 
-def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:
+def _make_http_client(url: str, tls: ssl.SSLContext | None, create_client: HttpClientFactory) -> HttpClient:
     """Return an HTTP client for a node's URL. Raises `ValueError` if the URL is invalid."""
     parts = urlsplit(url if "://" in url else f"http://{url}")
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path not in ("", "/"):
@@ -175,4 +182,4 @@ def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:
     if parts.scheme == "https" and tls is None:
         tls = default_context()
     port = parts.port or (443 if parts.scheme == "https" else 80)
-    return HttpClient(parts.hostname, port, tls if parts.scheme == "https" else None)
+    return create_client(parts.hostname, port, tls if parts.scheme == "https" else None)
