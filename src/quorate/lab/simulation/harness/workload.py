@@ -20,6 +20,7 @@ from quorate.lab.checking.linearizability import Verdict, check
 from quorate.lab.checking.models import Model
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.lab.simulation.harness.history import ClientHistory, RunHistory
+from quorate.lab.simulation.harness.probe import Probe
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.machine import EPOCH_MS, Machine
@@ -140,6 +141,8 @@ class Scenario:
     """Checks anything that the clients recorded elsewhere than in `ClientWorld.history`."""
     unsettled_reason: Callable[[], str] = str
     """Returns why state that is replicated without consensus has not converged, or "". The run waits for it last."""
+    probe: Callable[[Probe], Coroutine[Any, Any, None]] | None = None
+    """Runs on each client machine of the liveness phase, after the checks above. See `harness.probe`."""
 
 
 class CheckedStore(Protocol):
