@@ -1,7 +1,7 @@
 """Check that the default campaigns find every mutant (`make mutants`).
 
-The exit status is 0 if all mutants were found, and 1 if a mutant survived, a worker failed, or the unmutated code
-failed. Otherwise it is 3: the time limit or a signal ended the search, and the same command resumes it.
+The exit status is 0 if all mutants were found, and 1 if a mutant's check missed it, a worker failed, or the unmutated
+code failed. Otherwise it is 3: the time limit or a signal ended the search, and the same command resumes it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.paths import ROOT
 
 EXIT_NOT_FINISHED: Final = 3
 JOURNAL_DIR: Final = ROOT / "build" / "mutation"
-SOURCE_PATHS: Final = ("src/quorate", "tests/mutation", "tests/support")
+SOURCE_PATHS: Final = ("src/quorate", "tests")
 
 
 def log(line: str) -> None:
@@ -62,7 +62,7 @@ async def run_until_stopped(search: MutantSearch, workers: int, time_limit_s: fl
 
 def exit_status(search: MutantSearch) -> int:
     statuses = {search.outcome(mutant).status for mutant in search.mutants}
-    if Status.SURVIVED in statuses or report.errors(search):
+    if statuses & {Status.SURVIVED, Status.WRONG_CHECK} or report.errors(search):
         return 1
     return EXIT_NOT_FINISHED if Status.NOT_FINISHED in statuses else 0
 

@@ -1,13 +1,18 @@
 """Runs the default simulation campaigns for the mutation tests.
 
 There is one campaign for each combination of protocol and service, such as "zab/zookeeper", and one for two-phase
-commit. Their modules are imported lazily, because the mutant must be applied first.
+commit. A deterministic test is a campaign with a single seed. The modules of a campaign are imported lazily, because
+the mutant must be applied first.
 """
 
 from __future__ import annotations
 
+import re
+import traceback
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
+
+from tests.mutation.mutant import is_test
 
 if TYPE_CHECKING:
     from quorate.lab.simulation.runtime.violation import Violation
@@ -23,6 +28,8 @@ EVENTUAL_DURATION_S: Final = 20.0
 EVENTUAL_OPERATIONS_PER_S: Final = 50.0
 MAX_TEXT_CHARS = 4000
 """Maximum length of a finding's text, which the worker sends to the runner in a single line."""
+BROKEN_CODE: Final = re.compile(r"\b(?:Name|UnboundLocal|Type|Attribute|Import|ModuleNotFound)Error(?=[:(])")
+"""Matches the exceptions of a mutant that no longer fits the code around it. They never count as a check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,15 +45,18 @@ def load(campaign: str) -> None:
     """Import the modules that `campaign` needs, so that an import error is not mistaken for a finding."""
     if campaign == SHOP_CAMPAIGN:
         import tests.support.two_phase_commit.shop  # noqa: F401
-    else:
+    elif not is_test(campaign):
         import quorate.lab.simulation.runner.run  # noqa: F401
 
 
 def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
-    """Run one seed of a default campaign and return its finding, or `None` if it passes.
+    """Run one seed of a campaign and return its finding, or `None` if it passes."""
+    if is_test(campaign):
+        from tests.mutation.single_test import run_test
 
-    An exception other than `Violation` also counts as a finding.
-    """
+        failure = run_test(campaign)
+        return None if failure is None else to_finding(seed, campaign, failure)
+
     from quorate.lab.simulation.runtime.violation import Violation
 
     try:
@@ -55,8 +65,18 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
         violation = raised
     except Exception as error:
         # Most of these are failed assertions in the code under test.
-        return Finding(seed, f"error {type(error).__name__}", str(error)[:MAX_TEXT_CHARS])
-    return None if violation is None else Finding(seed, violation.check, violation.text[:MAX_TEXT_CHARS])
+        return to_finding(seed, f"error {type(error).__name__}", error)
+    return None if violation is None else to_finding(seed, violation.check, violation)
+
+
+def to_finding(seed: int, check: str, error: BaseException) -> Finding:
+    """Attribute a failure to `check`, unless broken code caused it.
+
+    Checks such as "node failed" report any exception, either as their cause or only in their text.
+    """
+    if broken := BROKEN_CODE.search("".join(traceback.format_exception(error))):
+        check = f"error {broken[0]}"
+    return Finding(seed, check, str(error).removeprefix(f"{check}: ")[:MAX_TEXT_CHARS])
 
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:

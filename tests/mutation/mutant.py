@@ -2,7 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+Check = str | tuple[str, ...]
+"""The name of a simulator check (`Violation.check`), or the pytest node ID of a deterministic test.
+
+A simulation ends at its first violation. If several simulator checks compete to report a bug, a tuple lists them.
+"""
+
+
+def is_test(name: str) -> bool:
+    """Return whether the name of a check or campaign is a pytest node ID."""
+    return "::" in name
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +37,17 @@ class Mutant:
     changes: tuple[Change, ...]
     service: str = "zookeeper"
     protocol: str = "raft"
+    check: Check = field(kw_only=True)
+    """The check that must find this mutant. No other failure counts."""
+
+    @property
+    def checks(self) -> tuple[str, ...]:
+        return (self.check,) if isinstance(self.check, str) else self.check
 
     @property
     def campaign(self) -> str:
-        """The name of the default campaign that must find this mutant."""
-        return f"{self.protocol}/{self.service}"
+        """The name of the default campaign, or of the test, that must find this mutant."""
+        return self.checks[0] if is_test(self.checks[0]) else f"{self.protocol}/{self.service}"
 
     def modules(self) -> dict[str, None]:
         """Return the names of the changed modules, in order and without duplicates."""

@@ -9,6 +9,9 @@ from tests.mutation.worker import CONTROL_PREFIX
 
 
 def describe(outcome: Outcome) -> str:
+    if outcome.finding is None and outcome.other_checks:
+        expected, actual = " or ".join(outcome.mutant.checks), ", ".join(sorted({*outcome.other_checks}))
+        return f"{outcome.status.value}: expected {expected}, but got {actual}"
     if outcome.finding is None:
         return outcome.status.value
     if outcome.status is Status.FOUND:
@@ -38,7 +41,7 @@ def summary(search: MutantSearch) -> str:
         for campaign in _campaigns(search)
     ]
     lines.append(f"all {len(outcomes)} mutants: {_totals(search, outcomes)}")
-    for status in (Status.SURVIVED, Status.NOT_FINISHED):
+    for status in (Status.SURVIVED, Status.WRONG_CHECK, Status.NOT_FINISHED):
         names = [each.mutant.name for each in outcomes if each.status is status]
         if names:
             lines.append(f"{status.value}: {' '.join(names)}")

@@ -3,8 +3,9 @@
 The search is breadth-first: the mutant that has used the least CPU time gets the next time slice. A mutant has at most
 one worker, so no seed is still running when another one finds it.
 
-A finding counts only if the unmutated code passes the same seed. This *control run* takes priority over the search, and
-all mutants of a campaign share it. Decisions derive from the journal, so a later search resumes where this one stopped.
+A finding counts only if it comes from the check that the mutant names, and if the unmutated code passes the same seed.
+This *control run* takes priority over the search, and all mutants of a campaign share it. Decisions derive from the
+journal, so a later search resumes where this one stopped.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from typing import Final
 import msgspec
 
 from tests.mutation.campaign import Finding
-from tests.mutation.mutant import Mutant
+from tests.mutation.mutant import Mutant, is_test
 from tests.mutation.records import Journal, SeedResult, read_seeds, save_seed
 from tests.mutation.worker import CONTROL_PREFIX, seed_cpu_limit_s
 
@@ -36,11 +37,14 @@ MAX_TIME_SLICE_S: Final = 30.0
 """A slice is half of the CPU time that the mutant has used, within these bounds, which amortizes process starts."""
 MAX_FAILED_CONTROLS: Final = 3
 """The search abandons a campaign after the unmutated code has failed this many of its seeds."""
+MAX_OTHER_FINDINGS: Final = 10
+"""The search abandons a mutant after this many seeds have failed in another way than through the mutant's check."""
 
 
 class Status(enum.Enum):
     FOUND = "found"
     SURVIVED = "survived"
+    WRONG_CHECK = "wrong check"
     NOT_FINISHED = "not finished"
 
 
@@ -52,7 +56,9 @@ class Outcome:
     status: Status
     runs: int
     finding: Finding | None
-    """Unless the status is `FOUND`, a finding still needs its control run."""
+    """The failure of the mutant's check. Unless the status is `FOUND`, it still needs its control run."""
+    other_checks: Sequence[str]
+    """The check of each seed that failed in another way."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,13 +107,18 @@ class MutantSearch:
     def outcome(self, mutant: Mutant) -> Outcome:
         failed = self.failed_controls(mutant.campaign)
         results = [result for seed, result in self.journal.results[mutant.name].items() if seed not in failed]
-        finding = next((result.finding for result in results if result.finding is not None), None)
+        findings = [result.finding for result in results if result.finding is not None]
+        finding = next((each for each in findings if each.check in mutant.checks), None)
+        other_checks = [each.check for each in findings if each.check not in mutant.checks]
         status = Status.NOT_FINISHED
         if finding is not None and finding.seed in self.journal.results[CONTROL_PREFIX + mutant.campaign]:
             status = Status.FOUND
-        elif finding is None and len(results) >= self._max_seeds:
-            status = Status.SURVIVED
-        return Outcome(mutant, status, len(results), finding)
+        elif finding is None and (len(results) >= self._seed_limit(mutant) or len(other_checks) >= MAX_OTHER_FINDINGS):
+            status = Status.WRONG_CHECK if other_checks else Status.SURVIVED
+        return Outcome(mutant, status, len(results), finding, other_checks)
+
+    def _seed_limit(self, mutant: Mutant) -> int:
+        return 1 if is_test(mutant.campaign) else self._max_seeds
 
     def failed_controls(self, campaign: str) -> dict[int, Finding]:
         """Return the failures of the unmutated code, by seed. These seeds prove nothing about a mutant."""
@@ -146,7 +157,7 @@ class MutantSearch:
         others = sorted(range(self._max_seeds + len(failed)), key=lambda seed: -counts[seed])
         skipped = {*self.journal.results[mutant.name], *failed}
         seeds = [seed for seed in dict.fromkeys(own + others) if seed not in skipped]
-        return seeds[: self._max_seeds - self.outcome(mutant).runs]
+        return seeds[: self._seed_limit(mutant) - self.outcome(mutant).runs]
 
     async def _run_job(self, job: Job) -> None:
         pending = deque(job.seeds)
@@ -188,7 +199,9 @@ class MutantSearch:
 
     def _save_new_findings(self) -> None:
         for mutant in self.mutants:
-            if mutant.name not in self._saved and (outcome := self.outcome(mutant)).status is Status.FOUND:
+            if mutant.name in self._saved or is_test(mutant.campaign):
+                continue
+            if (outcome := self.outcome(mutant)).status is Status.FOUND:
                 assert outcome.finding is not None
                 save_seed(self._seeds_file, mutant.name, outcome.finding.seed)
                 self._saved.add(mutant.name)

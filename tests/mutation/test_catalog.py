@@ -64,7 +64,7 @@ def test_whitespace_and_comments_do_not_change_syntax() -> None:
 
 
 def test_snippet_must_occur_exactly_once() -> None:
-    mutant = Mutant("any", "nothing", (Change("a.b", "x = 1\n", "x = 2\n"),))
+    mutant = Mutant("any", "nothing", (Change("a.b", "x = 1\n", "x = 2\n"),), check="any")
     for source in ("x = 3\n", "x = 1\nx = 1\n"):
         with pytest.raises(NotApplicableError, match=r"expected once in a\.b"):
             mutate(mutant, "a.b", source)

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from quorate.lab.simulation.runtime.violation import Violation
 from tests.mutation import report
 from tests.mutation.__main__ import EXIT_NOT_FINISHED, exit_status, journal_path, run_until_stopped
-from tests.mutation.catalog import ALL
+from tests.mutation.campaign import to_finding
 from tests.mutation.mutant import Mutant
 from tests.mutation.records import Journal, SeedResult, read_seeds
 from tests.mutation.runner import MAX_FAILED_CONTROLS, Job, MutantSearch
@@ -33,14 +34,15 @@ for count, seed in enumerate(seeds, 1):
         sys.exit("no such module")
     if action.startswith("SIG"):
         os.kill(os.getppid(), signal.Signals[action])
-    if action not in ("pass", "fail"):
+    if action not in ("pass", "fail", "crash"):
         signal.pause()
-    finding = {"seed": seed, "check": "safety", "text": "two leaders"} if action == "fail" else None
+    check = {"fail": "safety", "crash": "node failed"}.get(action)
+    finding = check and {"seed": seed, "check": check, "text": "two leaders"}
     print(json.dumps({"name": name, "seed": seed, "cpu_s": 5, "finding": finding}), flush=True)
     if finding or 5 * count >= time_slice_s:
         break
 """
-"""A seed passes unless its action is "fail", "exit", "block", or the name of a signal to send to the runner."""
+"""A seed passes unless its action is "fail", "crash", "exit", "block", or a signal to send to the runner."""
 
 
 def search(
@@ -56,7 +58,7 @@ def search(
         return [sys.executable, "-I", "-S", "-c", FAKE_WORKER, json.dumps(arguments)]
 
     (directory / "seeds").write_text(json.dumps(recorded or {}))
-    mutants = [Mutant(name, "", ()) for name in actions if name != CONTROL]
+    mutants = [Mutant(name, "", (), check="safety") for name in actions if name != CONTROL]
     result = MutantSearch(mutants, 6, directory / "seeds", Journal(directory / "journal"), command, print)
     asyncio.run(run_until_stopped(result, workers, time_limit_s))
     return result
@@ -77,7 +79,7 @@ def test_found_seeds_are_saved_in_order_and_share_control_runs(tmp_path: Path, w
     assert list(read_seeds(tmp_path / "seeds").items()) == [("a", 5), ("b", 0), ("c", 0), ("other", 9)]
     assert [seed for name, seed in finished_runs(tmp_path) if name == CONTROL] == [0, 5]
     assert report.summary(result).endswith(
-        "3 found, 1 survived, 0 not finished (14 runs, 2 control runs, 80 CPU s)\nsurvived: never"
+        "3 found, 1 survived, 0 wrong check, 0 not finished (14 runs, 2 control runs, 80 CPU s)\nsurvived: never"
     )
     assert exit_status(result) == 1
 
@@ -87,6 +89,22 @@ def test_recorded_seed_is_tried_first_and_replaced_if_outdated(tmp_path: Path) -
     assert finished_runs(tmp_path) == [("a", 4), (CONTROL, 4), ("b", 77), ("b", 4), ("b", 0), (CONTROL, 0)]
     assert read_seeds(tmp_path / "seeds") == {"a": 4, "b": 0}
     assert exit_status(result) == 0
+
+
+def test_only_the_named_check_finds_a_mutant(tmp_path: Path) -> None:
+    result = search(tmp_path, {"a": {0: "crash", 1: "fail"}, "b": {0: "crash"}})
+    assert descriptions(result) == ["found by seed 1: safety", "wrong check: expected safety, but got node failed"]
+    assert read_seeds(tmp_path / "seeds") == {"a": 1}
+    assert exit_status(result) == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "check"),
+    [(NameError("x"), "error NameError"), (TypeError("x"), "error TypeError"), (OSError("x"), "node failed")],
+)
+def test_broken_code_is_not_attributed_to_the_check_that_reports_it(error: Exception, check: str) -> None:
+    for violation in (Violation("node failed", "").caused_by(error), Violation("node failed", repr(error))):
+        assert to_finding(0, violation.check, violation).check == check
 
 
 def test_search_is_breadth_first(tmp_path: Path) -> None:
@@ -167,6 +185,7 @@ def test_only_cpu_time_counts_towards_a_hang(tmp_path: Path, monkeypatch: pytest
 
     monkeypatch.chdir(ROOT)
     (tmp_path / "seeds").write_text("{}")
-    result = MutantSearch(ALL[:1], 2, tmp_path / "seeds", Journal(tmp_path / "journal"), command, print)
+    mutant = Mutant("loops", "", (), check="hang")
+    result = MutantSearch([mutant], 2, tmp_path / "seeds", Journal(tmp_path / "journal"), command, print)
     asyncio.run(result.run(1))
     assert descriptions(result) == ["found by seed 1: hang"]

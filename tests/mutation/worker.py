@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import importlib
 import logging
 import math
 import os
@@ -22,6 +23,7 @@ import msgspec
 
 from tests.mutation import apply, campaign
 from tests.mutation.catalog import MUTANTS
+from tests.mutation.mutant import is_test
 from tests.mutation.records import SeedResult
 
 CONTROL_PREFIX: Final = "unmutated-"
@@ -44,11 +46,15 @@ def load(name: str) -> str:
     campaign_name = name.removeprefix(CONTROL_PREFIX) if mutant is None else mutant.campaign
     # The imports take 0.6 s. Garbage collection would add 0.1 s, and a missing bytecode cache 1.5 s.
     sys.dont_write_bytecode = False
+    os.environ.pop("QUORATE_COMPILED", None)  # A mutant changes only the Python source.
     gc.disable()
     if mutant is not None:
         apply.apply(mutant)
     campaign.load(campaign_name)
     if mutant is not None:
+        if is_test(campaign_name):
+            for module in mutant.modules():
+                importlib.import_module(module)
         apply.check_applied(mutant)
     gc.freeze()
     gc.enable()
@@ -58,8 +64,9 @@ def load(name: str) -> str:
 def run_seeds(name: str, seeds: Sequence[int], time_slice_s: float, duration_s: float | None) -> None:
     results, sys.stdout = sys.stdout, sys.stderr
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
-    logging.disable()  # the simulated nodes' logs are not needed
     campaign_name = load(name)
+    if not is_test(campaign_name):
+        logging.disable()  # the simulated nodes' logs are not needed
     cpu_s = 0.0
     for seed in seeds:
         signal.setitimer(signal.ITIMER_PROF, seed_cpu_limit_s(name))

@@ -40,6 +40,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="leadership transfer",
     ),
     Mutant(
         "transfer_target_campaigns_before_catch_up",
@@ -51,6 +52,7 @@ MUTANTS: Final = (
                 "if target in self._match_indexes:",
             ),
         ),
+        check="leadership transfer",
     ),
     Mutant(
         "held_commands_dropped",
@@ -65,6 +67,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "held_commands_proposed_twice",
@@ -94,5 +97,6 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="node failed",
     ),
 )

@@ -18,6 +18,7 @@ MUTANTS: Final = (
         "read_index_before_noop_commits",
         "Linearizable reads: a new leader serves reads at a stale index before its no-op entry commits",
         (Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),),
+        check="read index",
     ),
     Mutant(
         "deposed_leader_serves_reads",
@@ -29,6 +30,7 @@ MUTANTS: Final = (
                 "while self._batches:",
             ),
         ),
+        check="read index",
     ),
     Mutant(
         "read_index_confirmed_by_older_round",
@@ -40,6 +42,7 @@ MUTANTS: Final = (
                 "self._batches.append(_ReadBatch(self.current - 1, read_index, self._waiting))",
             ),
         ),
+        check="read index",
     ),
     Mutant(
         "read_index_below_commit_index",
@@ -51,6 +54,7 @@ MUTANTS: Final = (
                 "index = state.delivered_index if self._is_noop_committed() else None",
             ),
         ),
+        check="read index",
     ),
     Mutant(
         "read_served_before_apply",
@@ -67,11 +71,13 @@ MUTANTS: Final = (
                 "self._confirmed_reads = []",
             ),
         ),
+        check=("serving before catch-up", "linearizable reads"),
     ),
     Mutant(
         "failed_read_index_treated_as_confirmed",
         "Linearizable reads: a partitioned node treats a failed read index as confirmed and serves stale data",
         (Change(_GROUP, "callback(False)", "callback(True)"),),
+        check=("serving before catch-up", "linearizable reads"),
     ),
     Mutant(
         "follower_uses_own_commit_as_read_index",
@@ -85,6 +91,7 @@ MUTANTS: Final = (
                 "state.effects.reads_confirmed.append(ReadIndexConfirmed(read_id, state.commit_index))\n",
             ),
         ),
+        check="read index",
     ),
     Mutant(
         "read_index_response_accepted_after_restart",
@@ -96,7 +103,8 @@ MUTANTS: Final = (
                 "if not self.forwarded_reads.pop(read_id):",
             ),
         ),
-        service="etcd",  # most etcd reads use a read index
+        service="etcd",  # most etcd reads use a read index,
+        check="read index",
     ),
     Mutant(
         "stale_term_acks_confirm_reads",
@@ -112,11 +120,13 @@ MUTANTS: Final = (
             ),
         ),
         service="etcd",
+        check="read index",
     ),
     Mutant(
         "step_down_drops_read_index_requests",
         "Every request gets a response: a leader that steps down leaves read index requests unanswered",
         (Change(_BASE_LEADER, "for read in self.rounds.fail_all():", "for read in list[PendingRead]():"),),
+        check="liveness",
     ),
     Mutant(
         "sync_without_read_index",
@@ -128,5 +138,6 @@ MUTANTS: Final = (
                 "self._finish_sync(xid, body, True)",
             ),
         ),
+        check="linearizable reads",
     ),
 )

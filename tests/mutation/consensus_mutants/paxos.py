@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _CANDIDATE: Final = "quorate.consensus.paxos.candidate"
 _STATE: Final = "quorate.consensus.paxos.state"
@@ -16,8 +16,8 @@ _BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 _SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._is_durable(message)):"
 
 
-def _paxos(name: str, description: str, *changes: Change, service: str = "zookeeper") -> Mutant:
-    return Mutant(f"paxos_{name}", description, changes, service, "paxos")
+def _paxos(name: str, description: str, *changes: Change, service: str = "zookeeper", check: Check) -> Mutant:
+    return Mutant(f"paxos_{name}", description, changes, service, "paxos", check=check)
 
 
 def _send_before_durable(message: str) -> Change:
@@ -31,6 +31,7 @@ MUTANTS: Final = (
         "Promises are binding: a restarted acceptor forgets its promise and accepts lower ballots",
         Change(_STATE, "self.promised = hard_state.promised", "self.promised = 0"),
         Change(_STATE, "self.max_seen_round = round_of(hard_state.promised)", "self.max_seen_round = 0"),
+        check="promise",
     ),
     _paxos(
         "reuse_ballot",
@@ -40,21 +41,25 @@ MUTANTS: Final = (
             "return encode_hard_state(self.promised, chosen_index, self._reaccepted)",
             "return encode_hard_state(max(self.promised - 1_000_000_000, 0), chosen_index, self._reaccepted)",
         ),
+        check="promise",
     ),
     _paxos(
         "prepare_before_durable",
         "Ballots are unique: a candidate sends Prepare before its ballot is durable",
         _send_before_durable("Prepare"),
+        check="durable before sent",
     ),
     _paxos(
         "promise_before_durable",
         "Promises are binding: an acceptor sends Promise before it is durable",
         _send_before_durable("Promise"),
+        check="durable before sent",
     ),
     _paxos(
         "accepted_before_durable",
         "Chosen values are durable on a quorum: an acceptor sends Accepted before the values are durable",
         _send_before_durable("Accepted"),
+        check="durable before sent",
     ),
     _paxos(
         "leader_counts_itself_before_durable",
@@ -69,6 +74,7 @@ MUTANTS: Final = (
         for progress in self._progress_by_id.values():
 """,
         ),
+        check="durable quorum",
     ),
     _paxos(
         "forget_ballot_of_acceptance",
@@ -78,6 +84,7 @@ MUTANTS: Final = (
             "chunk.append(AcceptedValue(entry, state.accepted_ballot(entry)))",
             "chunk.append(AcceptedValue(entry, entry.term))",
         ),
+        check="promise",
     ),
     # --- Phase 1 -------------
     _paxos(
@@ -88,6 +95,7 @@ MUTANTS: Final = (
             "if index >= self.first_index and (best is None or ballot > best[0]):",
             "if index >= self.first_index and best is None:",
         ),
+        check="state machine safety",
     ),
     _paxos(
         "value_of_lowest_ballot",
@@ -97,6 +105,7 @@ MUTANTS: Final = (
             "if index >= self.first_index and (best is None or ballot > best[0]):",
             "if index >= self.first_index and (best is None or ballot < best[0]):",
         ),
+        check="state machine safety",
     ),
     _paxos(
         "noop_replaces_reported_value",
@@ -106,6 +115,7 @@ MUTANTS: Final = (
             "best = self._values.get(index)",
             "best = self._values.get(index) if self.state.log.get(index) else None",
         ),
+        check="leader completeness",
     ),
     _paxos(
         "promise_stops_at_gap",
@@ -115,6 +125,7 @@ MUTANTS: Final = (
             "first_index, end_index = message.first_index, state.log.last_index",
             "first_index, end_index = message.first_index, state.durable_index",
         ),
+        check="promise",
     ),
     _paxos(
         "phase_1_one_short",
@@ -124,6 +135,7 @@ MUTANTS: Final = (
             "return state.quorum_of(latest).phase_1.is_quorum(valid_voters)",
             "return len(valid_voters) >= len(state.voters) // 2",
         ),
+        check="election by promises",
     ),
     _paxos(
         "promise_of_wiped_node_counted",
@@ -138,6 +150,7 @@ MUTANTS: Final = (
         }
 """,
         ),
+        check="election by promises",
     ),
     _paxos(
         "pre_votes_counted_as_promises",
@@ -152,6 +165,7 @@ MUTANTS: Final = (
             "promised = {node: promise.incarnation for node, promise in self.promises.items() if promise.complete}",
             "promised = {node: latest.voter_incarnation(node) for node in self._voters_with(granted=True)}",
         ),
+        check="election by promises",
     ),
     _paxos(
         "accept_under_lower_ballot",
@@ -172,6 +186,7 @@ MUTANTS: Final = (
             "state.send(self.leader, Accepted(state.promised, message.round, first_index, last_index))",
             "state.send(self.leader, Accepted(message.ballot, message.round, first_index, last_index))",
         ),
+        check="election safety",
     ),
     # --- Phase 2 -------------
     _paxos(
@@ -182,6 +197,7 @@ MUTANTS: Final = (
             "chosen_index = state.quorum.phase_2.highest_quorum_value(self._match_indexes)",
             "chosen_index = sorted([self._match_indexes[node] for node in state.voters])[len(state.voters) // 2]",
         ),
+        check="durable quorum",
     ),
     _paxos(
         "commit_beyond_agreed",
@@ -193,6 +209,7 @@ MUTANTS: Final = (
             self.contiguous_index = max(self.contiguous_index, min(index, self.durable_index))
 """,
         ),
+        check="state machine safety",
     ),
     _paxos(
         "agreed_under_former_ballot",
@@ -204,6 +221,7 @@ MUTANTS: Final = (
 """,
             "self._state_changed = self._promise_changed = True\n",
         ),
+        check="state machine safety",
     ),
     _paxos(
         "gaps_acknowledged",
@@ -213,11 +231,13 @@ MUTANTS: Final = (
             "first_index = 1 if last_index <= state.contiguous_index else entries[0].index",
             "first_index = 1",
         ),
+        check="durable quorum",
     ),
     _paxos(
         "newer_configuration_in_promise_ignored",
         "A candidate needs a quorum of the latest members: it ignores a newer configuration in a promise",
         Change(_CANDIDATE, "latest = self._latest_configuration()", "latest = state.configuration"),
+        check="leader completeness",
     ),
     # --- Order of a leader's proposals -------------
     _paxos(
@@ -228,6 +248,7 @@ MUTANTS: Final = (
             "if payload and entry.term != previous_term and not payload.startswith(CONFIG_PREFIX):",
             "if payload and previous_term < 0:",
         ),
+        check="state machine safety",
     ),
     _paxos(
         "entry_after_void_entry_applied",
@@ -237,6 +258,7 @@ MUTANTS: Final = (
             "previous_term = entry.term",
             "previous_term = self.log.get(entry.index).term",
         ),
+        check="state machine safety",
     ),
     # --- Reads -------------
     _paxos(
@@ -247,11 +269,13 @@ MUTANTS: Final = (
             "confirmed_reads = rounds.confirm(state.quorum.phase_2.highest_quorum_value(self._acked_rounds))",
             "confirmed_reads = rounds.confirm(rounds.current)",
         ),
+        check="read index",
     ),
     _paxos(
         "reads_before_noop",
         "Linearizable reads: a new leader serves reads at a stale index before its no-op entry is chosen",
         Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),
-        service="etcd",  # most etcd reads use a read index
+        service="etcd",  # most etcd reads use a read index,
+        check="read index",
     ),
 )

@@ -21,6 +21,7 @@ MUTANTS: Final = (
                 "if message.term > state.term and False:",
             ),
         ),
+        check="pre-vote",
     ),
     Mutant(
         "campaign_without_prevote",
@@ -35,6 +36,7 @@ MUTANTS: Final = (
                 "self._campaign()\n",
             ),
         ),
+        check="pre-vote",
     ),
     Mutant(
         "election_timeout_ignores_fsync_latency",
@@ -46,6 +48,7 @@ MUTANTS: Final = (
                 "return 1",
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "late_prevotes_counted",
@@ -57,6 +60,7 @@ MUTANTS: Final = (
                 "if message.pre_vote == self.pre_vote:",
             ),
         ),
+        check="pre-vote",
     ),
     Mutant(
         "vote_without_persisting",
@@ -68,6 +72,7 @@ MUTANTS: Final = (
                 "records.insert(0, SaveState(encode_hard_state(self.term, None)))",
             ),
         ),
+        check="durable before sent",
     ),
     Mutant(
         "vote_before_fsync",
@@ -90,6 +95,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable before sent",
     ),
     Mutant(
         "term_not_persisted",
@@ -103,6 +109,7 @@ MUTANTS: Final = (
                 "self.voted_for = None\n",
             ),
         ),
+        check="durable before sent",
     ),
     Mutant(
         "vote_twice_in_a_term",
@@ -123,6 +130,7 @@ MUTANTS: Final = (
                 "if self.voted_for != node:\n",
             ),
         ),
+        check="one vote per term",
     ),
     Mutant(
         "skip_up_to_date_check",
@@ -134,6 +142,7 @@ MUTANTS: Final = (
                 "return True",
             ),
         ),
+        check="election restriction",
     ),
     Mutant(
         "compare_logs_by_length_alone",
@@ -145,6 +154,7 @@ MUTANTS: Final = (
                 "return message.last_index >= state.log.last_index",
             ),
         ),
+        check="election restriction",
     ),
     Mutant(
         "prevotes_counted_as_votes",
@@ -156,6 +166,7 @@ MUTANTS: Final = (
                 "if not self.pre_vote or (not message.granted or message.term == self.term):",
             ),
         ),
+        check="election by votes",
     ),
     Mutant(
         "term_reused_after_restart",
@@ -167,5 +178,6 @@ MUTANTS: Final = (
                 "records.insert(0, SaveState(encode_hard_state(self.term - 1, self.voted_for)))",
             ),
         ),
+        check="durable before sent",
     ),
 )

@@ -26,6 +26,7 @@ MUTANTS: Final = (
                 "if self.promise_is_durable():\n",
             ),
         ),
+        check="durable before sent",
     ),
     Mutant(
         "leader_counts_itself_before_fsync",
@@ -42,6 +43,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "apply_before_durable",
@@ -53,6 +55,7 @@ MUTANTS: Final = (
                 "applicable_index = self.commit_index",
             ),
         ),
+        check="durable before applied",
     ),
     Mutant(
         "apply_before_commit",
@@ -64,6 +67,7 @@ MUTANTS: Final = (
                 "applicable_index = self.durable_index",
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "truncation_keeps_durable_index",
@@ -77,6 +81,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="durable before applied",
     ),
     Mutant(
         "commit_earlier_term_by_counting",
@@ -88,6 +93,7 @@ MUTANTS: Final = (
                 "if quorum_index <= state.commit_index:",
             ),
         ),
+        check="commit from earlier term",
     ),
     Mutant(
         "count_duplicate_acks_twice",
@@ -104,6 +110,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "truncate_on_matching_entries",
@@ -115,6 +122,7 @@ MUTANTS: Final = (
                 "while False:",
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "keep_conflicting_entries",
@@ -126,6 +134,7 @@ MUTANTS: Final = (
                 "while matched < count and state.log.term_at(entries[matched].index) is not None:",
             ),
         ),
+        check="state machine safety",
     ),
     Mutant(
         "skip_previous_term_check",
@@ -137,6 +146,7 @@ MUTANTS: Final = (
                 "elif state.log.term_at(previous_index) is None:",
             ),
         ),
+        check="log matching",
     ),
     Mutant(
         "commit_beyond_matched_entry",
@@ -148,6 +158,7 @@ MUTANTS: Final = (
                 "state.commit(min(message.commit_index, state.log.last_index))",
             ),
         ),
+        check="state machine safety",
     ),
     Mutant(
         "send_commit_beyond_match",
@@ -159,6 +170,7 @@ MUTANTS: Final = (
                 "commit_index = self.state.commit_index",
             ),
         ),
+        check="state machine safety",
     ),
     Mutant(
         "snapshot_keeps_conflicting_tail",
@@ -172,6 +184,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="log matching",
     ),
     Mutant(
         "truncation_not_recorded",
@@ -183,5 +196,6 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="log matching",
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _BASE: Final = "quorate.lab.textbook.two_phase_commit.effects_builder"
 _COORDINATOR: Final = "quorate.lab.textbook.two_phase_commit.coordinator"
@@ -22,8 +22,8 @@ _ALLOW_RELEASE_WITHOUT_LOCKS: Final = Change(
 )
 
 
-def _shop(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, "shop", "two_phase_commit")
+def _shop(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, "shop", "two_phase_commit", check=check)
 
 
 MUTANTS: Final = (
@@ -31,16 +31,19 @@ MUTANTS: Final = (
         "announce_before_the_decision_is_durable",
         "Decisions are final: the coordinator announces a commit, loses it in a crash and presumes abort",
         _send_before_durable("Decision Outcome"),
+        check="agreement",
     ),
     _shop(
         "vote_before_prepare_is_durable",
         "A yes vote survives crashes: a participant votes before its prepared writes are durable",
         _send_before_durable("Vote"),
+        check="termination",
     ),
     _shop(
         "acknowledge_before_durable",
         "A commit is kept until all have it: a participant acknowledges, loses it and is then told to abort",
         _send_before_durable("Acknowledgement"),
+        check="agreement",
     ),
     _shop(
         "forget_votes_at_restart",
@@ -52,6 +55,7 @@ MUTANTS: Final = (
         self._effects = EffectsBuilder(state)
 """,
         ),
+        check="agreement",
     ),
     _shop(
         "forget_locks_at_restart",
@@ -64,6 +68,7 @@ MUTANTS: Final = (
             "",
         ),
         _ALLOW_RELEASE_WITHOUT_LOCKS,
+        check="serializability",
     ),
     _shop(
         "commit_on_a_missing_vote",
@@ -81,6 +86,7 @@ MUTANTS: Final = (
             "results = {participant: voting.results[participant] for participant in voting.participants}",
             "results = dict(voting.results)",
         ),
+        check="agreement",
     ),
     _shop(
         "count_duplicate_votes",
@@ -98,6 +104,7 @@ MUTANTS: Final = (
             "results = {participant: voting.results[participant] for participant in voting.participants}",
             "results = {}",
         ),
+        check="termination",
     ),
     _shop(
         "release_locks_between_the_phases",
@@ -120,6 +127,7 @@ MUTANTS: Final = (
             "",
         ),
         _ALLOW_RELEASE_WITHOUT_LOCKS,
+        check="serializability",
     ),
     _shop(
         "reads_take_no_locks",
@@ -134,6 +142,7 @@ MUTANTS: Final = (
             "conflict = self.locks.acquire(transaction, prepared.reads, prepared.writes)",
             "conflict = self.locks.acquire(transaction, (), prepared.writes)",
         ),
+        check="serializability",
     ),
     _shop(
         "readers_release_locks_early",
@@ -155,6 +164,7 @@ MUTANTS: Final = (
             "conflict = self.locks.acquire(transaction, prepared.reads if prepared.writes else (), prepared.writes)",
         ),
         _ALLOW_RELEASE_WITHOUT_LOCKS,
+        check="serializability",
     ),
     _shop(
         "presume_commit",
@@ -164,6 +174,7 @@ MUTANTS: Final = (
             "self._effects.send(sender, Decision(self._transaction_id(number), number in self._state.committed))",
             "self._effects.send(sender, Decision(self._transaction_id(number), True))",
         ),
+        check="agreement",
     ),
     _shop(
         "decide_alone_in_doubt",
@@ -181,6 +192,7 @@ MUTANTS: Final = (
             continue
 """,
         ),
+        check="agreement",
     ),
     _shop(
         "abort_in_doubt_after_ten_seconds",
@@ -197,6 +209,7 @@ MUTANTS: Final = (
                 self._resolve(transaction, False)
 """,
         ),
+        check="agreement",
     ),
     _shop(
         "execute_duplicate_prepare",
@@ -207,6 +220,7 @@ MUTANTS: Final = (
             "if False:",
         ),
         Change(_PARTICIPANT, "committed = self._state.resolved.get(transaction)", "committed = None"),
+        check="atomicity",
     ),
     _shop(
         "discard_outcomes_too_early",
@@ -218,6 +232,7 @@ MUTANTS: Final = (
         self.finished_below[coordinator] = finished_below
 """,
         ),
+        check="agreement",
     ),
     _shop(
         "report_abort_without_recording_it",
@@ -227,11 +242,13 @@ MUTANTS: Final = (
             "self._effects.save(transaction, Resolved(self._effects.incarnation, transaction, False))",
             "return self._effects.send(sender, Decision(transaction, False))",
         ),
+        check="agreement",
     ),
     _shop(
         "discard_commit_after_first_ack",
         "A commit is kept until all have it: the coordinator discards it after the first acknowledgement",
         Change(_COORDINATOR, "if not pending:", "if pending is not None:"),
+        check="agreement",
     ),
     _shop(
         "acknowledge_unknown_commit",
@@ -242,11 +259,13 @@ MUTANTS: Final = (
             "ransaction)):",
             "elif decision.committed and True:",
         ),
+        check="agreement",
     ),
     _shop(
         "deposed_coordinator_presumes_abort",
         "Decisions are final: a deposed coordinator presumes abort for a transaction its successor committed",
         Change(_COORDINATOR, "if number in self._voting or number >= self.next_number:", "if number in self._voting:"),
+        check="agreement",
     ),
     _shop(
         "reuse_transaction_ids_after_restart",
@@ -256,6 +275,7 @@ MUTANTS: Final = (
             "self.next_number = self._effects.incarnation << 32",
             "self.next_number = max(state.committed, default=-1) + 1",
         ),
+        check="agreement",
     ),
     _shop(
         "accept_records_of_deposed_leader",
@@ -267,6 +287,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
+        check="error KeyError",
     ),
     _shop(
         "take_over_without_all_records",
@@ -276,6 +297,7 @@ MUTANTS: Final = (
             "if record.incarnation != self.incarnation + 1 or record.preceding_records != self.record_count:",
             "if record.incarnation != self.incarnation + 1:",
         ),
+        check="error AssertionError",
     ),
     _shop(
         "send_before_term_is_durable",
@@ -285,5 +307,6 @@ MUTANTS: Final = (
             "required_ticket = max(self._start_ticket, self._pending_tickets.get(message.transaction, 0))",
             "required_ticket = self._pending_tickets.get(message.transaction, 0)",
         ),
+        check="agreement",
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _STATE: Final = "quorate.consensus.zab.state"
 _LOG_STATE: Final = "quorate.consensus.common.log_state"
@@ -16,8 +16,8 @@ _LOOKING: Final = "quorate.consensus.zab.looking"
 _REPLICA: Final = "quorate.consensus.zab.replica"
 
 
-def _zab(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(f"zab_{name}", description, changes, protocol="zab")
+def _zab(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(f"zab_{name}", description, changes, protocol="zab", check=check)
 
 
 _WORSE_HISTORY_ACCEPTED: Final = Change(
@@ -35,12 +35,14 @@ MUTANTS: Final = (
         Change(_STATE, "self.promised_to = hard_state.promised_to", "self.promised_to = None"),
         Change(_STATE, "self.max_seen_epoch = hard_state.accepted_epoch", "self.max_seen_epoch = 0"),
         Change(_STATE, "self.current_epoch = hard_state.current_epoch", "self.current_epoch = 0"),
+        check="epoch monotonicity",
     ),
     _zab(
         "forget_current_epoch",
         "The most recent history wins: a restarted server forgets the epoch of its history",
         Change(_STATE, "self.current_epoch = hard_state.current_epoch", "self.current_epoch = 0"),
         Change(_STATE, "epoch = max(self.current_epoch, self.log.last_term)", "epoch = self.current_epoch"),
+        check="epoch monotonicity",
     ),
     _zab(
         "current_epoch_saved_before_history",
@@ -55,6 +57,7 @@ MUTANTS: Final = (
             "        self._save_state()\n"
             "        self.effects.records.insert(0, self.effects.records.pop())\n",
         ),
+        check="initial history",
     ),
     _zab(
         "new_epoch_before_durable",
@@ -67,6 +70,7 @@ MUTANTS: Final = (
         ):
 """,
         ),
+        check="durable before sent",
     ),
     _zab(
         "accept_epoch_before_durable",
@@ -79,16 +83,19 @@ MUTANTS: Final = (
         ):
 """,
         ),
+        check="durable before sent",
     ),
     _zab(
         "acknowledge_before_durable",
         "Committed entries are durable on a quorum: a follower acknowledges entries before fsync",
         Change(_STATE, "return message.index > self.durable_index", "return False"),
+        check="durable before sent",
     ),
     _zab(
         "acknowledge_leader_before_durable",
         "Synchronization ends with durable histories: ACK-LD is sent before fsync",
         Change(_STATE, "if isinstance(message, Ack):", "if type(message) is Ack:"),
+        check="durable before sent",
     ),
     _zab(
         "leader_counts_itself_before_durable",
@@ -103,11 +110,13 @@ MUTANTS: Final = (
         for progress in self._progress_by_id.values():
 """,
         ),
+        check="durable quorum",
     ),
     _zab(
         "truncation_not_recorded",
         "Truncation is durable: it is not written to the WAL, so truncated entries return after a restart",
         Change(_LOG_STATE, "        self.effects.records.append(TruncateFrom(index))\n", ""),
+        check="initial history",
     ),
     # --- Election and discovery -------------
     _zab(
@@ -119,6 +128,7 @@ MUTANTS: Final = (
             "if message.vote.node > self.vote.node:",
         ),
         _WORSE_HISTORY_ACCEPTED,
+        check="leader completeness",
     ),
     _zab(
         "longest_history_elected",
@@ -138,6 +148,7 @@ MUTANTS: Final = (
             "if sender in state.voters and follower_history > local_history:",
             "if sender in state.voters and follower_history.index > local_history.index:",
         ),
+        check="leader completeness",
     ),
     _zab(
         "lead_without_acknowledged_epoch",
@@ -147,6 +158,7 @@ MUTANTS: Final = (
             "return state.quorum.is_quorum([state.node_id, *self.acks])",
             "return state.quorum.is_quorum([state.node_id, *self._follower_infos])",
         ),
+        check="discovery",
     ),
     _zab(
         "epoch_accepted_from_two_leaders",
@@ -166,6 +178,7 @@ MUTANTS: Final = (
         ),
         Change(_DISCOVERY, "        proposed_epoch = (self.epoch, state.node_id)\n", ""),
         Change(_DISCOVERY, "self.epoch = state.max_seen_epoch + 1", "self.epoch = state.accepted_epoch + 1"),
+        check="discovery",
     ),
     _zab(
         "acknowledge_an_old_epoch",
@@ -189,6 +202,7 @@ MUTANTS: Final = (
             "state.send(self.leader, Ack(state.accepted_epoch, round, index))",
             "state.send(self.leader, Ack(self.spoken_epoch or state.accepted_epoch, round, index))",
         ),
+        check="promise",
     ),
     # --- Synchronization -------------
     _zab(
@@ -200,6 +214,7 @@ MUTANTS: Final = (
             "while matched < len(entries) and entries[matched].index <= state.log.last_index:",
         ),
         Change(_FOLLOWER, "if not state.is_synchronized() and state.log.last_index > index:", "if False:"),
+        check="log matching",
     ),
     _zab(
         "skip_previous_epoch_check",
@@ -209,6 +224,7 @@ MUTANTS: Final = (
             "elif state.log.term_at(index) != message.previous_term:",
             "elif state.log.term_at(index) is None:",
         ),
+        check="log matching",
     ),
     _zab(
         "epoch_current_before_new_leader",
@@ -223,6 +239,7 @@ MUTANTS: Final = (
             "assert self.current_epoch < self.accepted_epoch == self.log.last_term",
             "assert self.current_epoch < self.accepted_epoch",
         ),
+        check="initial history",
     ),
     _zab(
         "synchronised_with_ack_e",
@@ -237,6 +254,7 @@ MUTANTS: Final = (
         progress = self._progress_by_id.get(sender)
 """,
         ),
+        check="durable quorum",
     ),
     _zab(
         "up_to_date_before_quorum",
@@ -246,6 +264,7 @@ MUTANTS: Final = (
             "commit_index = min(state.commit_index, progress.match_index)",
             "commit_index = min(max(state.commit_index, self.noop_index), progress.match_index)",
         ),
+        check="commit after sync",
     ),
     _zab(
         "commit_former_epoch_by_counting",
@@ -255,6 +274,7 @@ MUTANTS: Final = (
             "if quorum_index <= state.commit_index or quorum_index < self.noop_index:",
             "if quorum_index <= state.commit_index:",
         ),
+        check="commit after sync",
     ),
     # --- Election liveness -------------
     _zab(
@@ -314,6 +334,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
+        check="election round reply",
     ),
     # --- Broadcast and reads -------------
     _zab(
@@ -324,6 +345,7 @@ MUTANTS: Final = (
             "quorum_index = state.quorum.highest_quorum_value(self._match_indexes)",
             "quorum_index = max(self._match_indexes.values())",
         ),
+        check="durable quorum",
     ),
     _zab(
         "reads_without_round",
@@ -333,11 +355,13 @@ MUTANTS: Final = (
             "confirmed_reads = rounds.confirm(state.quorum.phase_2.highest_quorum_value(self._acked_rounds))",
             "confirmed_reads = rounds.confirm(rounds.current)",
         ),
+        check="read index",
     ),
     _zab(
         "reads_before_noop",
         "Linearizable reads: a new leader serves reads at a stale index before its no-op entry commits",
         Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),
+        check="read index",
     ),
     _zab(
         "transfer_to_lagging_node",
@@ -355,5 +379,6 @@ MUTANTS: Final = (
             "",
         ),
         _WORSE_HISTORY_ACCEPTED,
+        check="leader completeness",
     ),
 )

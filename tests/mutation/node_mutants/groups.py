@@ -21,6 +21,7 @@ MUTANTS: Final = (
                 "group, initial = max(FIRST_CREATED_GROUP, max(directory.groups) + 1), ",
             ),
         ),
+        check="group ID reuse",
     ),
     Mutant(
         "new_replica_starts_from_current_members",
@@ -35,26 +36,31 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check=("election safety", "configuration transition", "durable quorum"),
     ),
     Mutant(
         "dropped_group_keeps_running",
         "A dropped group stops everywhere: nodes ignore that it has left the directory",
         (Change(_GROUP_MANAGER, "return directory.is_dropped(group_id)", "return False"),),
+        check="liveness",
     ),
     Mutant(
         "deleted_replica_keeps_log",
         "A dropped group releases its storage: its records stay in the WAL",
         (Change(_GROUP_MANAGER, "(group_id, [DiscardGroup()])", "(group_id, [])"),),
+        check="liveness",
     ),
     Mutant(
         "deleted_replica_keeps_snapshots",
         "A dropped group releases its storage: its snapshots stay on the disk",
         (Change(_GROUP_MANAGER, "self._data_dir.snapshots.remove_all(group_id)", "pass"),),
+        check="liveness",
     ),
     Mutant(
         "old_directory_followed_after_restart",
         "A deleted replica never returns: a restarted node acts on directory versions that it has already acted on",
         (Change(_GROUP_MANAGER, " or directory.version < self._version", ""),),
+        check=("durability", "term monotonicity", "node failed"),
     ),
     Mutant(
         "replica_deleted_before_removal_commits",
@@ -68,10 +74,12 @@ MUTANTS: Final = (
         return 0 if self.replica_set is None else""",
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "returning_replica_keeps_id",
         "Election Safety: a replica that returns to a node without its votes has the identity of its first stay",
         (Change(_GROUP_REGISTRY, "dict.fromkeys(added, version)", "dict.fromkeys(added, 0)"),),
+        check=("durability", "durable quorum", "term monotonicity"),
     ),
 )

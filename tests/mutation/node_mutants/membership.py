@@ -37,6 +37,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="read index",
     ),
     Mutant(
         "union_instead_of_both_majorities",
@@ -52,6 +53,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "new_voters_alone_commit_the_joint_configuration",
@@ -67,6 +69,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "joint_consensus_skipped",
@@ -78,6 +81,7 @@ MUTANTS: Final = (
                 "old_voters: dict[int, str] = {}",
             ),
         ),
+        check="configuration transition",
     ),
     Mutant(
         "joint_configuration_left_before_committed",
@@ -92,6 +96,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="election restriction",
     ),
     Mutant(
         "configuration_counted_before_durable",
@@ -105,6 +110,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "joint_configuration_never_left",
@@ -117,6 +123,7 @@ MUTANTS: Final = (
                 "self._pending_config_index = _NO_PENDING_INDEX",
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "removed_leader_counts_itself",
@@ -132,6 +139,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "elected_by_new_voters_alone",
@@ -153,6 +161,7 @@ from quorate.consensus.api.replica import NodeId
 """,
             ),
         ),
+        check="pre-vote",
     ),
     Mutant(
         "removed_nodes_vote_counted",
@@ -164,6 +173,7 @@ from quorate.consensus.api.replica import NodeId
                 "return len(self._voters_with(granted=True)) + 1 > len(self.state.configuration.voters) // 2",
             ),
         ),
+        check="pre-vote",
     ),
     Mutant(
         "compaction_drops_configuration",
@@ -179,6 +189,7 @@ from quorate.consensus.api.replica import NodeId
 """,
             ),
         ),
+        check="configuration transition",
     ),
     Mutant(
         "snapshot_records_uncommitted_configuration",
@@ -194,6 +205,7 @@ from quorate.consensus.api.replica import NodeId
                 "return self.latest\n",
             ),
         ),
+        check="configuration transition",
     ),
     Mutant(
         "read_index_confirmed_by_new_voters_alone",
@@ -216,6 +228,7 @@ from quorate.consensus.api.quorums import Majority
 """,
             ),
         ),
+        check="read index",
     ),
     Mutant(
         "restore_loses_removed_nodes",
@@ -227,10 +240,12 @@ from quorate.consensus.api.quorums import Majority
                 "self.removed, self.sharding = {}, state.sharding",
             ),
         ),
+        check="state machine agreement",
     ),
     Mutant(
         "removed_node_admitted",
         "A removed node is notified and stops: its peers admit it instead",
         (Change(_PEER_ADMISSION, "if reason is not None:", "if False:"),),
+        check="liveness",
     ),
 )

@@ -34,6 +34,7 @@ MUTANTS: Final = (
                 "if True or not event.message.is_acknowledgement():\n",
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "wiped_node_never_resynced",
@@ -45,6 +46,7 @@ MUTANTS: Final = (
                 "if self.node in peer.founders:",
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "new_data_dir_keeps_incarnation",
@@ -58,6 +60,7 @@ MUTANTS: Final = (
                 "cols(protocols))",
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "resyncing_node_votes_immediately",
@@ -73,6 +76,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "resynced_node_never_promoted",
@@ -86,5 +90,6 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="liveness",
     ),
 )

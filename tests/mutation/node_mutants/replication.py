@@ -22,11 +22,13 @@ MUTANTS: Final = (
                 "if self._installing_index or self._awaits_format():",
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "long_command_runs_in_one_iteration",
         "Long commands do not block heartbeats: all steps of a command run in one event loop iteration",
         (Change(_DRIVER, "                self._yielded_groups.add(group_id)\n", ""),),
+        check="event loop stall",
     ),
     Mutant(
         "node_heartbeats_count_as_quorum_contact",
@@ -38,6 +40,7 @@ MUTANTS: Final = (
                 "            if peer in heard_ms:\n                self.rounds.contact_ms = heard_ms[peer]\n",
             ),
         ),
+        check="quorum contact",
     ),
     Mutant(
         "driver_sends_before_sync",
@@ -49,6 +52,7 @@ MUTANTS: Final = (
                 "outbox.put(group_id, send, now_ms)",
             ),
         ),
+        check="durable quorum",
     ),
     Mutant(
         "background_sync_not_awaited",
@@ -68,6 +72,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="durability",
     ),
     Mutant(
         "newer_tickets_reported_durable",
@@ -79,11 +84,13 @@ MUTANTS: Final = (
                 "for group_id, ticket in {**block.tickets, **self._next_block.tickets}.items():",
             ),
         ),
+        check="durability",
     ),
     Mutant(
         "clients_served_before_log_replay",
         "Clients never see state go backward: a restarted node serves them before it has reapplied its log",
         (Change(_GROUP, "while loop.time() < deadline_s:", "while False:"),),
+        check="serving before catch-up",
     ),
     Mutant(
         "apply_with_local_clock",
@@ -95,6 +102,7 @@ MUTANTS: Final = (
                 "results = self.store.apply(commands[start : start + max_commands], self._host.wall_ms())",
             ),
         ),
+        check="state machine agreement",
     ),
     Mutant(
         "replicated_time_decreases",
@@ -106,6 +114,7 @@ MUTANTS: Final = (
                 "self.time_ms = time_ms = payload.time_ms",
             ),
         ),
+        check="time order",
     ),
     Mutant(
         "reapply_after_restart",
@@ -117,6 +126,7 @@ MUTANTS: Final = (
                 "self.index = group.applied_index - 1",
             ),
         ),
+        check="state machine agreement",
     ),
     Mutant(
         "old_snapshot_removed_too_early",
@@ -126,20 +136,23 @@ MUTANTS: Final = (
                 _SNAPSHOTTER,
                 "            pinned.close()\n",
                 """            pinned.close()
-            self._snapshots.remove_older(group.group_id, index)
+            self._snapshots.remove_older(group.group_id, pinned.index)
 """,
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "results_matched_by_sequence_alone",
         "Clients get their own results: a batch is matched to another node's with the same sequence number",
         (Change(_PROPOSALS, "if batch.boot_id != self._boot_id or batch.origin != self._node_id:", "if False:"),),
+        check="writes",
     ),
     Mutant(
         "forwarded_batches_reversed",
         "FIFO client order: batches that a follower forwards together are appended in reverse order",
         (Change(_PROPOSALS, "self._forwarded.append((sender, batch))", "self._forwarded.appendleft((sender, batch))"),),
+        check="node failed",
     ),
     Mutant(
         "retry_lost_proposals",
@@ -168,6 +181,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="writes",
     ),
     Mutant(
         "waiters_of_lost_batches_dropped",
@@ -181,6 +195,7 @@ MUTANTS: Final = (
                 "if leadership.role is not Role.LEADER:\n",
             ),
         ),
+        check="liveness",
     ),
     Mutant(
         "snapshot_loses_term_of_evicted_entry",
@@ -192,6 +207,7 @@ MUTANTS: Final = (
                 "term = self.log.term_at(index) or 0",
             ),
         ),
+        check=("snapshot", "log matching", "node failed"),
     ),
     Mutant(
         "stores_compared_at_different_indexes",
@@ -203,5 +219,6 @@ MUTANTS: Final = (
                 "if not self._holds_partial_entry():",
             ),
         ),
+        check=("false corruption alarm", "node failed"),
     ),
 )

@@ -23,11 +23,13 @@ MUTANTS: Final = (
                 "False",
             ),
         ),
+        check="hung disk",
     ),
     Mutant(
         "hung_node_stays_connected",
         "Clients leave a node that cannot commit: a node with a hung disk keeps exchanging heartbeats",
         (Change("quorate.node.node", "self.peer_status.disconnect_all()", "pass"),),
+        check=("hung disk", "liveness"),
     ),
     Mutant(
         "wal_without_fsync",
@@ -39,6 +41,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "fsync_error_ignored",
@@ -58,6 +61,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "segment_without_dir_sync",
@@ -69,6 +73,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "segments_deleted_too_early",
@@ -82,6 +87,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "segment_without_hard_state",
@@ -95,6 +101,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="durability",
     ),
     Mutant(
         "accept_torn_record",
@@ -108,6 +115,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="log matching",
     ),
     Mutant(
         "recovery_skips_last_block_of_segment",
@@ -119,6 +127,7 @@ MUTANTS: Final = (
                 "if block.offset == end or (isinstance(block, Block) and block.end == end):",
             ),
         ),
+        check="durability",
     ),
     Mutant(
         "first_hard_state_wins",
@@ -130,6 +139,7 @@ MUTANTS: Final = (
                 "self.state = self.state or record.data",
             ),
         ),
+        check="durability",
     ),
     Mutant(
         "snapshot_without_fsync",
@@ -143,6 +153,7 @@ MUTANTS: Final = (
                 "self._file.close()\n",
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "snapshot_without_dir_sync",
@@ -156,6 +167,7 @@ MUTANTS: Final = (
                 "info = self._info\n",
             ),
         ),
+        check="node failed",
     ),
     Mutant(
         "received_snapshot_without_fsync",
@@ -169,5 +181,6 @@ MUTANTS: Final = (
                 "self._file.close()\n",
             ),
         ),
+        check="node failed",
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _AUTH_STORE: Final = "quorate.services.etcd.store.auth_store"
 _STORE: Final = "quorate.services.etcd.store.store"
@@ -12,8 +12,8 @@ _READ_QUEUE: Final = "quorate.services.etcd.pipeline.read_queue"
 _FRONTEND: Final = "quorate.services.etcd.frontend"
 
 
-def _etcd(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, "etcd", check=check)
 
 
 MUTANTS: Final = (
@@ -25,6 +25,7 @@ MUTANTS: Final = (
             "permissions, raw_command = auth_store.unwrap_command(raw_command)",
             "raw_command = auth_store.unwrap_command(raw_command)[1]",
         ),
+        check="permissions",
     ),
     _etcd(
         "reads_need_no_permission",
@@ -34,6 +35,7 @@ MUTANTS: Final = (
             "self._authenticator.check_read(call, request)",
             "pass",
         ),
+        check="permissions",
     ),
     _etcd(
         "permissions_outlive_their_role",
@@ -45,11 +47,13 @@ MUTANTS: Final = (
 """,
             "self._permissions_by_prefix.clear()\n",
         ),
+        check="state machine agreement",
     ),
     _etcd(
         "watch_outlives_its_permission",
         "A watch ends when its permission is revoked: only new watches are checked",
         Change(_FRONTEND, "        self._watch_manager.recheck_permissions()\n", ""),
+        check="permissions",
     ),
     _etcd(
         "auth_revision_not_incremented",
@@ -59,6 +63,7 @@ MUTANTS: Final = (
             "self._set_state(msgspec.structs.replace(self.state, revision=self.revision + 1))",
             "self._set_state(msgspec.structs.replace(self.state, revision=self.revision))",
         ),
+        check="permissions",
     ),
     _etcd(
         "restore_loses_roles",
@@ -68,5 +73,6 @@ MUTANTS: Final = (
             "self.auth_store.load(state.auth_state, state.users, state.roles)",
             "self.auth_store.load(state.auth_state, state.users, [])",
         ),
+        check="state machine agreement",
     ),
 )

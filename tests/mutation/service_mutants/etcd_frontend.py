@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _EXPIRY: Final = "quorate.services.common.expiry"
 _EXPIRY_QUEUE: Final = "quorate.services.common.expiry_queue"
@@ -17,8 +17,8 @@ _WATCH_SENDER: Final = "quorate.services.etcd.watch.sender"
 _WATCH_MANAGER: Final = "quorate.services.etcd.watch.manager"
 
 
-def _etcd(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, "etcd", check=check)
 
 
 MUTANTS: Final = (
@@ -30,16 +30,19 @@ MUTANTS: Final = (
             "self._group.read_index(partial(self._on_read_index, batch))",
             "partial(self._on_read_index, batch)(True)",
         ),
+        check="linearizable reads",
     ),
     _etcd(
         "range_stream_without_read_index",
         "Linearizable reads: RangeStream serves the local state without a read index",
         Change(_RANGE_STREAMS, "if request.serializable else", "if True else"),
+        check="linearizable reads",
     ),
     _etcd(
         "range_stream_skips_deleted_keys",
         "A stream shows one revision: it omits the keys that were deleted after that revision",
         Change(_READ_VIEW, "if self.hidden_change_count():", "if False:"),
+        check="reads",
     ),
     _etcd(
         "failed_read_index_ignored",
@@ -49,6 +52,7 @@ MUTANTS: Final = (
             "if succeeded:",
             "if True:",
         ),
+        check="linearizable reads",
     ),
     _etcd(
         "future_revision_read_waits",
@@ -59,9 +63,10 @@ MUTANTS: Final = (
             """result = result.finish()
         if result.error is EtcdError.FUTURE_REVISION:
             self._awaiting_retry.append(_ReadBatch((queued,), deadline_ms))
-            return
+            return cost
 """,
         ),
+        check=("invalid requests", "liveness"),
     ),
     _etcd(
         "unknown_outcome_reported_as_rejected",
@@ -74,6 +79,7 @@ MUTANTS: Final = (
 """,
             "self._fail_all(waiters, EtcdError.NO_LEADER)\n",
         ),
+        check="writes",
     ),
     _etcd(
         "batched_responses_share_header",
@@ -83,11 +89,13 @@ MUTANTS: Final = (
             "waiter.reply(write_header(result.revision) + result.body)",
             "waiter.reply(write_header(results[-1].revision) + result.body)",
         ),
+        check="writes",
     ),
     _etcd(
         "caught_up_watch_skips_revision",
         "A watch receives every event: an unsynced watch is marked as synced one revision too early",
         Change(_WATCH_MANAGER, "if cursor >= self._synced.cursor:", "if cursor >= self._synced.cursor - 1:"),
+        check="watches",
     ),
     _etcd(
         "unsynced_watch_splits_revision",
@@ -102,6 +110,7 @@ MUTANTS: Final = (
                 return revision + 1
 """,
         ),
+        check="watches",
     ),
     _etcd(
         "unsynced_watch_gets_current_header",
@@ -111,6 +120,7 @@ MUTANTS: Final = (
             "self._send_batch(batch, start, group.cursor - 1)",
             "self._send_batch(batch, start, self._store.revision)",
         ),
+        check="watches",
     ),
     _etcd(
         "restored_watches_skip_snapshot",
@@ -124,6 +134,7 @@ MUTANTS: Final = (
             previous.cursor, self._synced = self._synced.cursor, previous
 """,
         ),
+        check="watches",
     ),
     _etcd(
         "compacted_watch_not_cancelled",
@@ -138,21 +149,25 @@ MUTANTS: Final = (
             )
 """,
         ),
+        check="watches",
     ),
     _etcd(
         "compaction_during_fan_out_silences_watches",
         "A watch is served or cancelled: one that a fan-out requeues after a compaction is silently dropped",
         Change(_WATCH_MANAGER, "if group.cursor < self._store.compacted_revision:", "if False:"),
+        check="unhandled error",
     ),
     _etcd(
         "progress_sent_to_unsynced_watches",
         "No earlier event follows a progress notification: one is sent while watches are still unsynced",
         Change(_WATCH_MANAGER, "if self._synced.has_all_of(stream):", "if len(stream.watchers) >= 0:"),
+        check="watches",
     ),
     _etcd(
         "future_watch_gets_current_events",
         "A watch receives nothing before its start revision: one that starts in the future gets current events",
         Change(_WATCH_SENDER, "if watcher.start_revision > response.first_revision:", "if watcher.start_revision < 0:"),
+        check="watches",
     ),
     _etcd(
         "new_watch_misses_first_revision",
@@ -163,6 +178,7 @@ MUTANTS: Final = (
             "stream, watch_id, watch_filter, start_revision or self._synced.cursor + 1, allows_fragments, wa"
             "nts_progress",
         ),
+        check="watches",
     ),
     _etcd(
         "keep_alive_confirmed_without_leader",
@@ -177,6 +193,7 @@ MUTANTS: Final = (
         else:
 """,
         ),
+        check="leases",
     ),
     _etcd(
         "new_leader_expires_leases_early",
@@ -186,6 +203,7 @@ MUTANTS: Final = (
             "queue.add(id_, timeout_ms, start_ms + self._margin_ms)",
             "queue.add(id_, timeout_ms, start_ms + self._margin_ms - timeout_ms)",
         ),
+        check="leases",
     ),
     _etcd(
         "expiring_lease_kept_alive",
@@ -195,6 +213,7 @@ MUTANTS: Final = (
             "if id_ not in self._deadline_ms:",
             "if id_ not in self._timeout_ms:",
         ),
+        check="leases",
     ),
     _etcd(
         "keep_alives_via_follower_dropped",
@@ -204,5 +223,6 @@ MUTANTS: Final = (
             "rejected = [id_ for id_ in ids if not self._queue.renew(id_, now_ms)]",
             "rejected = [id_ for id_ in ids if self._queue.is_expiring(id_)]",
         ),
+        check="leases",
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _CLUSTER_RPC: Final = "quorate.services.etcd.rpc.cluster"
 _BBOLT_EXPORT: Final = "quorate.services.etcd.backup.bbolt_export"
@@ -14,8 +14,8 @@ _MEMBERSHIP_STORE: Final = "quorate.services.membership.store"
 _OPERATIONS: Final = "quorate.node.admin.operations"
 
 
-def _etcd(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, "etcd", check=check)
 
 
 MUTANTS: Final = (
@@ -31,6 +31,7 @@ MUTANTS: Final = (
         Change(
             _MEMBERSHIP_STORE, "if other.node != node and normalize_address(other.address) == normalized:", "if False:"
         ),
+        check=("members", "error KeyError"),
     ),
     _etcd(
         "hash_skips_tombstones",
@@ -45,6 +46,7 @@ MUTANTS: Final = (
         ):
 """,
         ),
+        check="hashes",
     ),
     _etcd(
         "lock_granted_when_predecessor_leaves",
@@ -57,6 +59,7 @@ MUTANTS: Final = (
         return txn_response.header
 """,
         ),
+        check="locks",
     ),
     _etcd(
         "snapshot_without_deletions",
@@ -68,6 +71,7 @@ MUTANTS: Final = (
                 yield sub_revision, version
 """,
         ),
+        check="hashes",
     ),
     _etcd(
         "snapshot_without_leases",
@@ -75,10 +79,12 @@ MUTANTS: Final = (
         Change(
             _BBOLT_EXPORT, "Bucket(LEASE_BUCKET, lambda: map(_lease_entry, leases)),", "Bucket(LEASE_BUCKET, tuple),"
         ),
+        check="unhandled error",
     ),
     _etcd(
         "snapshot_omits_last_revision",
         "A snapshot captures one point in time: it omits the last revision but includes its effect on leases",
         Change(_EXPORT, "if revision > self.revision:", "if revision >= self.revision:"),
+        check="hashes",
     ),
 )

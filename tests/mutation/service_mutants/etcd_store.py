@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _KEYSPACE: Final = "quorate.services.etcd.mvcc.keyspace"
 _SNAPSHOT: Final = "quorate.services.etcd.store.snapshot"
@@ -12,8 +12,8 @@ _STORE: Final = "quorate.services.etcd.store.store"
 _TXN: Final = "quorate.services.etcd.store.txn"
 
 
-def _etcd(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, "etcd")
+def _etcd(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, "etcd", check=check)
 
 
 MUTANTS: Final = (
@@ -21,6 +21,7 @@ MUTANTS: Final = (
         "range_cache_is_not_invalidated",
         "A range returns current values: a put leaves the key's previous version in the cache",
         Change("quorate.services.etcd.mvcc.range_cache", "if self._size_bytes and key in self.fields:", "if False:"),
+        check="reads",
     ),
     _etcd(
         "unequal_values_compare_as_greater",
@@ -33,11 +34,13 @@ MUTANTS: Final = (
             self._operator = operator.ne
 """,
         ),
+        check="watches",
     ),
     _etcd(
         "missing_key_has_an_empty_value",
         "Value comparisons fail for a missing key: the key is treated as having an empty value",
         Change(_TXN, 'return self._field != "value" and self.holds(ABSENT)', "return self.holds(ABSENT)"),
+        check="watches",
     ),
     _etcd(
         "empty_value_never_compared",
@@ -50,6 +53,7 @@ MUTANTS: Final = (
                 version = None
 """,
         ),
+        check="writes",
     ),
     _etcd(
         "compaction_drops_live_version",
@@ -64,6 +68,7 @@ MUTANTS: Final = (
         ):
 """,
         ),
+        check="watches",
     ),
     _etcd(
         "historical_read_sees_later_version",
@@ -73,16 +78,19 @@ MUTANTS: Final = (
             "if version.mod_revision > revision:",
             "if version.mod_revision > revision + 1:",
         ),
+        check="watches",
     ),
     _etcd(
         "previous_version_skips_one",
         "prev_kv is the preceding version: it skips one version if a key changes in consecutive revisions",
         Change(_STORE, "revision = version.mod_revision - 1", "revision = version.mod_revision - 2"),
+        check="watches",
     ),
     _etcd(
         "deletion_in_one_step",
         "Large deletions do not block heartbeats: all keys are deleted in a single step",
         Change(_TXN, "if len(keys) <= batch_size:", "if batch_size:"),
+        check="event loop stall",
     ),
     _etcd(
         "delete_takes_no_revision",
@@ -95,6 +103,7 @@ MUTANTS: Final = (
 """,
             "write_result = yield from executor.delete(request)\n",
         ),
+        check="writes",
     ),
     _etcd(
         "empty_delete_takes_revision",
@@ -109,6 +118,7 @@ MUTANTS: Final = (
         self._end_revision()
 """,
         ),
+        check="node failed",
     ),
     _etcd(
         "txn_reads_state_before_it",
@@ -128,11 +138,13 @@ MUTANTS: Final = (
             "return lazy_response.DeferredRange(self.revision, request, self.change_count)",
             "return lazy_response.DeferredRange(self.revision, request, 0)",
         ),
+        check="writes",
     ),
     _etcd(
         "txn_compares_any_key_of_range",
         "A range comparison must hold for every key: one matching key is enough",
         Change(_TXN, "if not all(predicate.holds(version)", "if not any(predicate.holds(version)"),
+        check="watches",
     ),
     _etcd(
         "recreated_key_gets_old_create_revision",
@@ -142,6 +154,7 @@ MUTANTS: Final = (
             "                version = KeyVersion(key, value, revision, revision, 1, lease)\n",
             "                version = KeyVersion(key, value, revision - 1, revision, 1, lease)\n",
         ),
+        check="node failed",
     ),
     _etcd(
         "batched_puts_share_create_revision",
@@ -151,6 +164,7 @@ MUTANTS: Final = (
             "version = self._index_put(key, value, 0, revision, new_keys, recreated_keys)",
             "version = self._index_put(key, value, 0, revision - len(versions), new_keys, recreated_keys)",
         ),
+        check="hashes",
     ),
     _etcd(
         "batched_put_keeps_old_lease",
@@ -160,6 +174,7 @@ MUTANTS: Final = (
             "if latest is None or not latest.version or latest.lease or has_lazy_deletes:",
             "if latest is None or not latest.version or has_lazy_deletes:",
         ),
+        check="attached keys",
     ),
     _etcd(
         "key_stays_with_former_lease",
@@ -169,6 +184,7 @@ MUTANTS: Final = (
             "                if latest.lease:\n",
             "                if latest.lease and not lease:\n",
         ),
+        check="attached keys",
     ),
     _etcd(
         "end_of_lease_leaves_key",
@@ -178,16 +194,19 @@ MUTANTS: Final = (
             "keys = yield from sorted_lease_keys(keyspace, lease, self.revision)",
             "keys = (yield from sorted_lease_keys(keyspace, lease, self.revision))[: max(1, len(lease.keys) - 1)]",
         ),
+        check="node failed",
     ),
     _etcd(
         "restore_loses_lease_epoch",
         "Replicas are identical: restoring a snapshot does not restore the lease epoch counter",
         Change(_STORE, "        self._lease_epoch = state.lease_epoch\n", ""),
+        check="state machine agreement",
     ),
     _etcd(
         "restore_loses_compacted_revision",
         "Reads of compacted revisions are rejected: restoring a snapshot loses the compacted revision",
         Change(_STORE, "        self.compacted_revision = state.compacted_revision\n", ""),
+        check="state machine agreement",
     ),
     _etcd(
         "snapshot_includes_later_versions",
@@ -203,5 +222,6 @@ MUTANTS: Final = (
             "expected = (header.version_count, header.lease_count, header.size_bytes, header.auth_record_count)",
             "expected = (self._version_count, header.lease_count, header.size_bytes, header.auth_record_count)",
         ),
+        check="node failed",
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.mutation.campaign import EVENTUAL
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _CALLS: Final = "quorate.services.objects.eventual.call_queues"
 _CATCH_UP: Final = "quorate.services.objects.eventual.repair.catch_up"
@@ -17,8 +17,8 @@ _TABLE: Final = "quorate.services.objects.eventual.table"
 _WRITER: Final = "quorate.services.objects.eventual.writer"
 
 
-def _mutant(name: str, description: str, module: str, before: str, after: str) -> Mutant:
-    return Mutant(name, description, (Change(module, before, after),), service=EVENTUAL)
+def _mutant(name: str, description: str, module: str, before: str, after: str, check: Check) -> Mutant:
+    return Mutant(name, description, (Change(module, before, after),), service=EVENTUAL, check=check)
 
 
 MUTANTS: Final = (
@@ -28,6 +28,7 @@ MUTANTS: Final = (
         "quorate.crdt.entry_store",
         "if type(entry) is Tally and dot[0] != self.replica:",
         "if False:",
+        check=("durability", "merge", "data types"),
     ),
     _mutant(
         "deletion_removes_foreign_tally",
@@ -35,6 +36,7 @@ MUTANTS: Final = (
         _WRITER,
         "if not isinstance(entry, Tally) or self._is_final(key, dot[0]):",
         "if True:",
+        check=("durability", "merge", "data types"),
     ),
     _mutant(
         "register_trusts_wall_clock",
@@ -42,6 +44,7 @@ MUTANTS: Final = (
         "quorate.crdt.datatypes",
         "self._store.clock.observe(latest_timestamp)",
         "pass",
+        check="register order",
     ),
     _mutant(
         "reset_tallies_are_kept",
@@ -49,6 +52,7 @@ MUTANTS: Final = (
         _SWEEPER,
         "if key in table.reset_keys and slots.is_local:",
         "if False:",
+        check="liveness",
     ),
     _mutant(
         "eventual_response_before_fsync",
@@ -56,6 +60,7 @@ MUTANTS: Final = (
         _CALLS,
         "self._host.local_log.when_durable(partial(self._finish_all, batch, results))",
         "self._finish_all(batch, results)",
+        check="durability",
     ),
     _mutant(
         "delta_pushed_before_fsync",
@@ -63,6 +68,7 @@ MUTANTS: Final = (
         _WRITER,
         "self._host.local_log.when_durable(partial(self._on_durable, slots.peers, data))",
         "self._on_durable(slots.peers, data)",
+        check="durability",
     ),
     _mutant(
         "logged_write_reported_as_not_executed",
@@ -70,6 +76,7 @@ MUTANTS: Final = (
         _CALLS,
         "if call.is_logged:",
         "if False:",
+        check="rejected requests",
     ),
     _mutant(
         "snapshot_loses_extra_contexts",
@@ -77,6 +84,7 @@ MUTANTS: Final = (
         _TABLE,
         "self.extra_contexts.update(record.extra_contexts)",
         "pass",
+        check="snapshot",
     ),
     _mutant(
         "merge_forgets_extra_context",
@@ -84,6 +92,7 @@ MUTANTS: Final = (
         _TABLE,
         "if not self.contexts.at(slot_at(position)).covers(delta.context):",
         "if False:",
+        check="deleted data",
     ),
     _mutant(
         "replica_id_reused_after_handoff",
@@ -91,6 +100,7 @@ MUTANTS: Final = (
         _WRITER,
         "if table.replica_id and not any(",
         "if table.replica_id or False and not any(",
+        check="durability",
     ),
     _mutant(
         "handoff_ends_at_first_confirmation",
@@ -98,6 +108,7 @@ MUTANTS: Final = (
         _HANDOFF,
         "handoff.unconfirmed.remove(node)",
         "handoff.unconfirmed.clear()",
+        check="handoff",
     ),
     _mutant(
         "context_adopted_without_missing_objects",
@@ -105,6 +116,7 @@ MUTANTS: Final = (
         _PULL,
         "self._wanted.update(dict.fromkeys(theirs))",
         "pass",
+        check="durability",
     ),
     _mutant(
         "pull_ignores_deleted_objects",
@@ -112,6 +124,7 @@ MUTANTS: Final = (
         _PULL,
         "if any(dot in context for dot in decode_entries(state)):",
         "if False:",
+        check="deleted data",
     ),
     _mutant(
         "pull_ignores_late_deltas",
@@ -119,6 +132,7 @@ MUTANTS: Final = (
         _PULL,
         "if self._target is not None and any(dot in self._target.at(slot) for dot in dots):",
         "if False:",
+        check="deleted data",
     ),
     _mutant(
         "token_satisfied_across_gap",
@@ -127,6 +141,7 @@ MUTANTS: Final = (
         "        return all(context.covers(part.context) for",
         """        context = type(context)({name: (0, bounds[-1]) for name, bounds in context.bounds.items()})
         return all(context.covers(part.context) for""",
+        check="session",
     ),
     _mutant(
         "token_omits_extra_context",
@@ -134,6 +149,7 @@ MUTANTS: Final = (
         _CALLS,
         "if queue.key in self._table.extra_contexts:",
         "if False:",
+        check="session",
     ),
     _mutant(
         "session_lost_while_members_are_unreachable",
@@ -141,6 +157,7 @@ MUTANTS: Final = (
         _QUORUMS,
         "complete_rounds + 1 if all(members.values()) else 0",
         "complete_rounds + 1",
+        check="session lost",
     ),
     _mutant(
         "quorum_read_counts_one_replica_twice",
@@ -150,6 +167,7 @@ MUTANTS: Final = (
         """first = self._placement.range_of(slot)
         votes: dict[NodeId, View | None] = dict.fromkeys(first.peers[:1], first.view)
         digests""",
+        check="quorum",
     ),
     _mutant(
         "quorum_write_counts_timeouts",
@@ -157,6 +175,7 @@ MUTANTS: Final = (
         _QUORUMS,
         "if isinstance(response, Logged):",
         "if response := response or Logged(slots.view):",
+        check="quorum",
     ),
     _mutant(
         "new_replica_counts_before_it_has_the_data",
@@ -164,6 +183,7 @@ MUTANTS: Final = (
         _QUORUMS,
         "if self._host.node_id in view.voters and history.is_settled_in(view) else None",
         "if self._host.node_id in view.voters else None",
+        check="quorum",
     ),
     _mutant(
         "catch_up_copies_nothing",
@@ -171,6 +191,7 @@ MUTANTS: Final = (
         _CATCH_UP,
         "for node in sources:\n",
         "for node in ():\n",
+        check="quorum",
     ),
     _mutant(
         "reset_discarded_while_its_writer_runs",
@@ -178,6 +199,7 @@ MUTANTS: Final = (
         _SWEEPER,
         "if is_merged and dot[0] != self._table.replica_id:",
         "if is_merged:",
+        check="deleted data",
     ),
     _mutant(
         "replica_refuses_writes_while_peer_is_down",
@@ -185,5 +207,6 @@ MUTANTS: Final = (
         _CALLS,
         "if not self._writer.has_room_for(update):",
         "if not self._writer.has_room_for(update) or not all(map(self._host.is_connected, slots.peers)):",
+        check="availability",
     ),
 )

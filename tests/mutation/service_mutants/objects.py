@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _CALL_QUEUES: Final = "quorate.services.objects.execution.call_queues"
 _READ_CONSISTENCY: Final = "quorate.node.replication.read_consistency"
@@ -19,8 +19,8 @@ _WATCHES: Final = "quorate.services.objects.routing.watches"
 _TABLE: Final = "quorate.services.common.table"
 
 
-def _mutant(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, service="objects")
+def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, service="objects", check=check)
 
 
 MUTANTS: Final = (
@@ -28,56 +28,67 @@ MUTANTS: Final = (
         "old_code_rejects_newer_data",
         "Rollouts are invisible: a node fails a request that meets newer data instead of handing it to newer code",
         Change(_WORKER_CLIENT, 'problem.code in (NEWER_SCHEMA, "invalid")', 'problem.code == "invalid"'),
+        check="rollouts",
     ),
     _mutant(
         "old_code_rejects_new_method",
         "Rollouts are invisible: a node reports that a method does not exist although newer code has it",
         Change(_WORKER_CLIENT, " or is_unknown_target(problem)", ""),
+        check="rollouts",
     ),
     _mutant(
         "index_keeps_old_values",
         "An index equals a full scan: a write adds the entry for its new value, but keeps the previous one",
         Change("quorate.services.objects.store.indexes", "if new.get(index_id) != value:", "if index_id not in new:"),
+        check="indexes",
     ),
     _mutant(
         "snapshot_loses_indexes",
         "An index equals a full scan: the objects of a snapshot are not indexed",
         Change(_STORE, "_OBJECTS_TABLE_INDEX: indexes.load,", ""),
+        check="indexes",
     ),
     _mutant(
         "query_before_backfill",
         "A query finds every match: a new index answers queries before all objects have entries",
         Change("quorate.services.objects.routing.listing", "if count := store", "if count := 0 and store"),
+        check="indexes",
     ),
     _mutant(
         "backfill_ignores_revisions",
         "A backfill changes no field: its commit overwrites a concurrent write",
         Change("quorate.services.objects.schemas.backfill", "tuple([(key, rows[key][0]) for key, _ in writes])", "()"),
+        check=("stored state", "exactly once"),
     ),
     _mutant(
         "task_arguments_are_not_checked",
         "Pending tasks keep their meaning: code is accepted although it has renamed a field in a task's argument",
         Change("quorate.objects.model.schema", "if can_be_scheduled and (message", "if False and (message"),
+        check="releases",
     ),
     _mutant(
         "watch_reads_any_replica_state",
         "Watches never go backwards: a watch that resumes on a lagging node reads without a read index",
         Change(_WATCHES, "STRONG_READ, READ_TIMEOUT_S", "type(STRONG_READ)(type(STRONG_READ.level).EVENTUAL), 3.0"),
+        check="watch order",
     ),
     _mutant(
         "task_needs_no_schema",
         "Pending tasks keep their meaning: a task is stored without the number of the schema of its arguments",
         Change("quorate.objects.worker.history", "replace(spec, schema=number, body=body)", "replace(spec, body=body)"),
+        check="releases",
     ),
     _mutant(
         "commit_on_changed_objects",
         "No lost updates: a commit does not compare revisions and overwrites concurrent changes",
         Change(_STORE, "if (0 if row is None else row[0]) != expected:", "if expected is None:"),
+        check="stored state",
     ),
     _mutant(
         "commit_after_failed_dependency",
         "Serializability: a transaction commits although it read the writes of one that failed",
         Change(_STORE, "expected = self.results.revision_of(expected)", "expected = 0 if row is None else row[0]"),
+        check="stored state",
     ),
     _mutant(
         "compare_written_objects_alone",
@@ -92,11 +103,13 @@ MUTANTS: Final = (
             ),
 """,
         ),
+        check="strict serializability",
     ),
     _mutant(
         "delete_removes_concurrently_created_object",
         "Serializability: a delete reports that nothing existed but removes a concurrently created object",
         Change(_DELETION, "((key, revision),),", "(),"),
+        check="deletions",
     ),
     _mutant(
         "respond_before_commit_is_applied",
@@ -108,6 +121,7 @@ MUTANTS: Final = (
         elif len(batch.calls) > 1:
 """,
         ),
+        check="session read",
     ),
     _mutant(
         "rerun_completed_requests",
@@ -123,11 +137,13 @@ MUTANTS: Final = (
             "cached = self._store.results.rows.get(txn.result_key)",
             "cached: tuple[int, bytes] | None = None",
         ),
+        check="exactly once",
     ),
     _mutant(
         "rerun_expired_requests",
         "At-most-once execution: a request id is accepted although its stored result may have expired",
         Change(_RESULT_CACHE, "return result_key >= self._horizon_key", "return True"),
+        check="rejected requests",
     ),
     _mutant(
         "restore_loses_request_results",
@@ -139,6 +155,7 @@ MUTANTS: Final = (
         results.rows, results.opaque_index = Table(), Table()
 """,
         ),
+        check="state machine agreement",
     ),
     _mutant(
         "read_only_transaction_without_read_index",
@@ -148,6 +165,7 @@ MUTANTS: Final = (
             "if not await self._replica.read_index():",
             "if False:",
         ),
+        check="strict serializability",
     ),
     _mutant(
         "read_only_transaction_not_validated",
@@ -159,6 +177,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
+        check="strict serializability",
     ),
     _mutant(
         "completed_tasks_not_removed",
@@ -170,6 +189,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
+        check="node failed",
     ),
     _mutant(
         "batch_commits_only_tasks_of_last_call",
@@ -179,6 +199,7 @@ MUTANTS: Final = (
             "tasks += [Task(spec, key) for spec in call_result.tasks]",
             "tasks = [Task(spec, key) for spec in call_result.tasks]",
         ),
+        check="liveness",
     ),
     _mutant(
         "worker_uses_stale_cached_object",
@@ -188,6 +209,7 @@ MUTANTS: Final = (
             "elif revision and entry[1] == revision:",
             "elif revision:",
         ),
+        check="bounded read",
     ),
     _mutant(
         "second_execution_stays_cached",
@@ -202,6 +224,7 @@ MUTANTS: Final = (
             " or (work.work_id in dispatched and self._is_slow(work)):",
             ":",
         ),
+        check="stored state",
     ),
     _mutant(
         "cancelled_task_runs_in_batch",
@@ -211,11 +234,13 @@ MUTANTS: Final = (
             "if call.task_name and call.task_name in replaced_tasks:",
             "if call.task_name and call.task_name in ():",
         ),
+        check="cancelled tasks",
     ),
     _mutant(
         "same_revision_for_whole_batch",
         "A call sees the object's current revision: it misses a change by an earlier call in the same batch",
         Change(_EXECUTOR, "                revision = PendingRevision()\n", "                pass\n"),
+        check="revisions",
     ),
     _mutant(
         "wrong_revision_in_pipelined_transaction",
@@ -225,6 +250,7 @@ MUTANTS: Final = (
             "return ObjectState(self._work_id, target, version if isinstance(version, int) else None, state)",
             "return ObjectState(self._work_id, target, version if isinstance(version, int) else 1, state)",
         ),
+        check="revisions",
     ),
     _mutant(
         "session_token_ignored",
@@ -234,6 +260,7 @@ MUTANTS: Final = (
             "level is ConsistencyLevel.SESSION and options.token <= applied_index",
             "level is ConsistencyLevel.SESSION and applied_index >= 0",
         ),
+        check="session read",
     ),
     _mutant(
         "session_token_omits_partially_applied_entry",
@@ -243,6 +270,7 @@ MUTANTS: Final = (
             "return self.applied_index + self._holds_partial_entry()",
             "return self.applied_index",
         ),
+        check="session read",
     ),
     _mutant(
         "bounded_reads_of_any_age",
@@ -250,6 +278,7 @@ MUTANTS: Final = (
         Change(
             _READ_CONSISTENCY, "is_satisfied = age_s * 1000 <= options.max_age_ms", "is_satisfied = age_s * 1000 <= 1e9"
         ),
+        check="bounded read",
     ),
     _mutant(
         "snapshot_without_preimages_of_deleted_rows",
@@ -265,10 +294,12 @@ MUTANTS: Final = (
         self.size_bytes -= len(old_row[1])
 """,
         ),
+        check="node failed",
     ),
     _mutant(
         "failed_call_completes_its_task",
         "Dead letters are kept: the commit of a batch also removes the tasks whose calls have failed",
         Change(_CALL_QUEUES, "            if call_result.problem is None:", "            if True:"),
+        check=("dead letters", "callbacks"),
     ),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _CAS_LOOP: Final = "quorate.client.shared.cas_loop"
 _PREFIX_CACHE: Final = "quorate.client.shared.prefix_cache"
@@ -20,8 +20,8 @@ _SESSION: Final = "quorate.client.shared.session"
 _TRANSACTION: Final = "quorate.client.kv.transaction"
 
 
-def _recipe(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, "recipes")
+def _recipe(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, "recipes", check=check)
 
 
 MUTANTS: Final = (
@@ -35,6 +35,7 @@ MUTANTS: Final = (
             self._expires_at_s = sent_s + self.ttl_s
 """,
         ),
+        check="mutual exclusion",
     ),
     _recipe(
         "held_stays_true_after_stall",
@@ -44,11 +45,13 @@ MUTANTS: Final = (
             "return 0.0 if self.end_reason or self.is_expired else max(self._expires_at_s - self._loop.time(), 0.0)",
             "return 0.0 if self.end_reason or self.is_expired else self.ttl_s",
         ),
+        check="mutual exclusion",
     ),
     _recipe(
         "block_continues_after_lock_loss",
         "Losing a lock cancels its block: the block keeps running",
         Change(_LOCK_BASE, "        self.interrupt_block()\n", ""),
+        check="lock lost",
     ),
     _recipe(
         "deletion_lost_to_compaction",
@@ -60,11 +63,13 @@ MUTANTS: Final = (
 """,
             "",
         ),
+        check="liveness",
     ),
     _recipe(
         "waiter_acquires_without_recheck",
         "Mutual exclusion: when its predecessor gives up, a waiter takes the lock without checking for others",
         Change(_WAIT_QUEUE, "return not is_exclusive", "return True"),
+        check="mutual exclusion",
     ),
     _recipe(
         "release_between_read_and_watch_missed",
@@ -74,6 +79,7 @@ MUTANTS: Final = (
             "if await wait_for_deletions(self._etcd, key, range_end, response.header.revision, has_capacity):",
             "if await wait_for_deletions(self._etcd, key, range_end, response.header.revision + 2, has_capacity):",
         ),
+        check="liveness",
     ),
     _recipe(
         "claim_deletion_not_retried",
@@ -83,6 +89,7 @@ MUTANTS: Final = (
             "await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REJECTED_RETRY_DELAY_S)",
             "return",
         ),
+        check="liveness",
     ),
     _recipe(
         "one_permit_too_many",
@@ -92,6 +99,7 @@ MUTANTS: Final = (
             "capacity=self._limit,",
             "capacity=self._limit + 1,",
         ),
+        check="mutual exclusion",
     ),
     _recipe(
         "reader_ignores_writer",
@@ -101,11 +109,13 @@ MUTANTS: Final = (
             'return self._new_handle("reading", READ_TAG, conflict_tag=WRITE_TAG)',
             'return self._new_handle("reading", READ_TAG, conflict_tag=READ_TAG)',
         ),
+        check="mutual exclusion",
     ),
     _recipe(
         "retried_change_not_deduplicated",
         "Exactly-once updates: a change that is retried after a lost response is not deduplicated",
         Change(_EXACTLY_ONCE, "compare=[slot.compare_version(), *conditions],", "compare=conditions,"),
+        check="limiter",
     ),
     _recipe(
         "lost_update",
@@ -115,6 +125,7 @@ MUTANTS: Final = (
             "Compare(key=self.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=self._revision),",
             "Compare(key=self.key, target=Compare.MOD, result=Compare.GREATER, mod_revision=-1),",
         ),
+        check="counter",
     ),
     _recipe(
         "hits_of_others_not_counted",
@@ -124,6 +135,7 @@ MUTANTS: Final = (
             "return cached_result if can_reject_locally else await hits.apply(self._record_hit)",
             "return cached_result",
         ),
+        check="limiter",
     ),
     _recipe(
         "transaction_does_not_check_lock",
@@ -133,6 +145,7 @@ MUTANTS: Final = (
             "Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=0)",
             "Compare(key=lock_key, target=Compare.CREATE, result=Compare.GREATER, create_revision=-1)",
         ),
+        check="fencing",
     ),
     _recipe(
         "job_taken_from_living_worker",
@@ -142,6 +155,7 @@ MUTANTS: Final = (
             "result=Compare.EQUAL,",
             "result=Compare.GREATER,",
         ),
+        check="jobs",
     ),
     _recipe(
         "jobs_of_dead_workers_not_reclaimed",
@@ -151,26 +165,31 @@ MUTANTS: Final = (
             "if now_s - self._last_recovery_s < consumers * POLL_INTERVAL_S:",
             "if now_s >= consumers:",
         ),
+        check="jobs",
     ),
     _recipe(
         "two_workers_take_same_job",
         "A job has one worker: a worker takes a job that another has already taken",
         Change(_JOB, "compare=[compare_unchanged(job)],", "compare=[],"),
+        check="mutual exclusion",
     ),
     _recipe(
         "duplicate_job_enqueued",
         "A deduplication ID adds one job within its window: the producer does not check that the ID is unused",
         Change(_JOB_TRANSITIONS, "puts, are_unused, reads)", "puts, [], reads)"),
+        check="jobs",
     ),
     _recipe(
         "new_job_dropped_with_duplicate",
         "No job is lost: when one job of a batch is a duplicate, the producer drops the others too",
         Change(_JOB_TRANSITIONS, "if not puts:", "if not puts or existing:"),
+        check="jobs",
     ),
     _recipe(
         "completed_cron_run_repeated",
         "A completed run is never repeated: the client releases the schedule without recording the completion",
         Change("quorate.client.cron", "replace(self._latest_run(), is_complete=True)", "self._latest_run()"),
+        check="cron",
     ),
     _recipe(
         "partial_change_published",
@@ -180,5 +199,6 @@ MUTANTS: Final = (
             "                    yield keys\n",
             "                        yield keys\n",
         ),
+        check="config",
     ),
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.mutation.campaign import SHARDED_OBJECTS
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.mutant import Change, Check, Mutant
 
 _DIRECTORY: Final = "quorate.services.membership.directory"
 _EPOCH: Final = "quorate.node.sharding.epoch"
@@ -26,8 +26,8 @@ _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
 
 
-def _mutant(name: str, description: str, *changes: Change) -> Mutant:
-    return Mutant(name, description, changes, service=SHARDED_OBJECTS)
+def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:
+    return Mutant(name, description, changes, service=SHARDED_OBJECTS, check=check)
 
 
 MUTANTS: Final = (
@@ -35,21 +35,25 @@ MUTANTS: Final = (
         "purge_keeps_index_entries",
         "An index equals a full scan: the source of a slot move deletes the objects, but not their entries",
         Change(_STORE, "< end:\n                self._reindex(key, None)", "< end:"),
+        check="indexes",
     ),
     _mutant(
         "returning_shard_replica_votes_as_before",
         "Election Safety: a replica that returns to a node without its log votes under the name of its first stay",
         Change(_DIRECTORY, 'f"{incarnation}/{replica_id}" if replica_id else incarnation', "incarnation"),
+        check=("durability", "durable quorum", "term monotonicity"),
     ),
     _mutant(
         "read_past_write_lock",
         "Strict serializability: a participant serves the old value after the primary has committed",
         Change(_READS, "elif store.locks.is_write_locked(key) and", "elif False and"),
+        check="strict serializability",
     ),
     _mutant(
         "results_stay_behind",
         "Exactly once: cached results do not move with their slot, so the new owner repeats a retried request",
         Change(_STORE, "for key, revision, data in part.results:", "for key, revision, data in ():"),
+        check="exactly once",
     ),
     _mutant(
         "primary_depends_on_node",
@@ -69,36 +73,43 @@ MUTANTS: Final = (
         coordinator = self._create_coordinator()
 """,
         ),
+        check="exactly once",
     ),
     _mutant(
         "commit_after_abort",
         "Atomicity: the primary applies a delayed commit although it has told a participant to abort",
         Change(_STORE, "(decision is not None or self.clock_ms > attempt.deadline_ms)", "False"),
+        check="atomic commitment",
     ),
     _mutant(
         "prepare_locks_only_writes",
         "Serializability: prepared reads are not locked, which allows write skew between opposite primaries",
         Change(_LOCKS, "            if self.is_locked(key):\n", "            if self.is_write_locked(key):\n"),
+        check="strict serializability",
     ),
     _mutant(
         "commit_reads_past_write_lock",
         "Serializability: a commit may read an object that a prepared transaction writes",
         Change(_LOCKS, "            if key in self._write_locked:\n                return key\n", "            pass\n"),
+        check="strict serializability",
     ),
     _mutant(
         "remote_reads_not_validated",
         "Serializability: a read-only transaction returns states of other shards from different moments",
         Change(_EXECUTOR, "            if not attempt.remote_reads:\n", "            if True:\n"),
+        check="strict serializability",
     ),
     _mutant(
         "participant_aborts_alone",
         "Atomicity: a participant in doubt aborts without asking the primary",
         Change(_RESOLUTION, "is_committed = await self._ask_primary(attempt)", "is_committed = False"),
+        check="atomic commitment",
     ),
     _mutant(
         "participant_never_asks",
         "Liveness: a participant whose coordinator has failed keeps its locks forever",
         Change(_RESOLUTION, "if is_overdue and attempt.id not in self._recovering:", "if False:"),
+        check="liveness",
     ),
     _mutant(
         "decision_forgotten_early",
@@ -110,16 +121,19 @@ MUTANTS: Final = (
             self._replica.spawn(self._replica.submit(_encode(Forget((attempt_id,)))))
 """,
         ),
+        check="atomic commitment",
     ),
     _mutant(
         "release_keeps_slots",
         "One owner: the source keeps serving the slots that it has released",
         Change(_OWNERSHIP, "self.set_state(move.start, move.end, SlotState.NOT_OWNED)", "pass"),
+        check="slot ownership",
     ),
     _mutant(
         "release_ignores_locks",
         "Atomicity: slots move while a prepared transaction holds locks in them, so its writes are lost",
         Change(_STORE, " and not self.prepared.touches(start, end)", ""),
+        check="slot ownership",
     ),
     _mutant(
         "commit_ignores_ownership",
@@ -129,76 +143,91 @@ MUTANTS: Final = (
             "                if not ownership.owns(slot):\n",
             "                if False:\n",
         ),
+        check=("stored state", "exactly once", "liveness"),
     ),
     _mutant(
         "tasks_stay_behind",
         "Tasks run: scheduled tasks do not move with their slot",
         Change(_STORE, "self.tasks.adopt(part.tasks)", "pass"),
+        check=("tasks", "callbacks"),
     ),
     _mutant(
         "adopt_keeps_lower_revision",
         "Revisions increase: the target continues below the revisions of the objects that it has adopted",
         Change(_STORE, "self.revision = max(self.revision, source.revision)", "pass"),
+        check=("revision order", "revisions"),
     ),
     _mutant(
         "purge_keeps_objects",
         "A move frees storage: the source keeps the objects of released slots",
         Change(_STORE, "for key in command.objects:", "for key in ():"),
+        check="liveness",
     ),
     _mutant(
         "read_ignores_ownership",
         "Strict serializability: a shard serves reads of a slot that it does not own",
         Change(_READS, "elif not store.ownership.owns_all and not", "elif False and not"),
+        check="strict serializability",
     ),
     _mutant(
         "listing_skips_moving_slots",
         "A listing is complete: each shard is asked only once, although slots may be between two shards",
         Change(_LISTING, "while 1 in is_missing:", "while not attempt:"),
+        check="listing",
     ),
     _mutant(
         "deletion_keeps_named_task",
         "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
         Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED:", "if False:"),
         Change(_STORE, "if commit.reads and self.is_marked(key) and", "if False and"),
+        check="cancelled tasks",
     ),
     _mutant(
         "recovered_shard_reuses_revisions",
         "Revisions: a recovered shard continues from its survivor's revision, which the lost nodes had passed",
         Change(_STORE, "self.prepare_restore(max(first_index - self.revision, 1))", "self.prepare_restore(0)"),
+        check="shard recovery",
     ),
     _mutant(
         "recovery_ignores_survivors_log",
         "Shard recovery: the new epoch starts from the survivor's snapshot, without the entries that follow it",
         Change(_EPOCH, "for entry in _usable_entries(log, protocol):", "for entry in ():"),
+        check="shard recovery",
     ),
     _mutant(
         "recovered_shard_accepts_old_tokens",
         "Session reads: a recovered shard serves a session that may have seen lost writes",
         Change(_READS, "elif store.recovery.first_index and (lost", "elif False and (lost"),
+        check="shard recovery",
     ),
     _mutant(
         "slot_move_drops_dead_letters",
         "Dead letters are kept: a slot moves with its pending tasks only",
         Change(_TASK_TABLE, "if (task := self.find(key)) and start", "if (task := self.get_pending(key)) and start"),
+        check=("dead letters", "callbacks"),
     ),
     _mutant(
         "rejected_retry_denies_commit",
         "Definite errors: the client reports the rejection of a retry, although an earlier attempt has committed",
         Change(_RETRY_STATE, "return NextStep.RETRY if self.is_in_doubt else NextStep.RAISE", "return NextStep.RAISE"),
+        check="rejected requests",
     ),
     _mutant(
         "watch_stays_on_former_shard",
         "Watches deliver the final state: a shard releases a slot without telling the nodes that watch its objects",
         Change(_STORE, "self.recent_writes.reset()  # Watches must follow", "pass  # Watches must follow"),
+        check="stale watch",
     ),
     _mutant(
         "primary_changes_in_doubt",
         "Exactly once: the client chooses a new id and primary, although an earlier attempt may have committed",
         Change(_RETRY_STATE, "self._is_transaction and not self.is_in_doubt", "self._is_transaction"),
+        check="exactly once",
     ),
     _mutant(
         "primary_depends_on_member_order",
         "Exactly once: the first hash tag is the primary, so a retry with reordered JSON members commits elsewhere",
         Change(_SLOTS, "return key_slot(min(tags))", "return key_slot(tags[0])"),
+        check="exactly once",
     ),
 )

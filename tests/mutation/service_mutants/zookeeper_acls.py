@@ -19,16 +19,19 @@ MUTANTS: Final = (
         "bulk_create_ignores_acl",
         "A write needs its permission: the fast path for many creates in a multi does not check the parent's ACL",
         (Change(_MULTI, "if _parent_denies(tree, run.paths[start], identities, Permission.CREATE):", "if False:"),),
+        check="permissions",
     ),
     Mutant(
         "bulk_delete_ignores_acl",
         "A write needs its permission: the fast path for many deletes in a multi does not check the parent's ACL",
         (Change(_MULTI, "if _parent_denies(tree, run.paths[start], identities, Permission.DELETE):", "if False:"),),
+        check="permissions",
     ),
     Mutant(
         "auth_acl_cached_for_all_clients",
         "An `auth` ACL names its creator: the expansion for one client is cached and reused for others",
         (Change(_ACLS, "if not has_auth:", "if True:"),),
+        check=("permissions", "state machine agreement"),
     ),
     Mutant(
         "writes_keep_first_identities",
@@ -40,11 +43,13 @@ MUTANTS: Final = (
                 "pass",
             ),
         ),
+        check="permissions",
     ),
     Mutant(
         "only_first_identity_matches",
         "A permitted request succeeds: only the first of a client's identities is compared with the ACL",
         (Change(_PERMISSIONS, "for pair in self.authenticated:", "for pair in self.authenticated[:1]:"),),
+        check="permissions",
     ),
     Mutant(
         "inline_read_ignores_acl",
@@ -56,20 +61,24 @@ MUTANTS: Final = (
                 "elif False:",
             ),
         ),
+        check="permissions",
     ),
     Mutant(
         "get_acl_reveals_digests",
         "Password hashes need ADMIN: getACL returns them to every reader",
         (Change(_HANDLERS, "return _mask_digests(znode.acl) + znode.stat", "return znode.acl + znode.stat"),),
+        check=("permissions", "reads"),
     ),
     Mutant(
         "delete_event_uses_parent_acl",
         "An event needs READ on its znode: a deletion is reported to the readers of the parent",
         (Change(_TREE, "(DELETED, path, node.acl)", "(DELETED, path, parent.acl)"),),
+        check=("permissions", "watches"),
     ),
     Mutant(
         "ephemeral_event_ignores_acl",
         "An event needs READ on its znode: the deletions at the end of a session are reported to every watcher",
         (Change(_BULK, "yield DELETED, path, node.acl", "yield DELETED, path, tree.root.acl"),),
+        check=("permissions", "watches"),
     ),
 )

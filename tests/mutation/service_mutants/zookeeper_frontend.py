@@ -19,6 +19,7 @@ MUTANTS: Final = (
         "fire_watch_late",
         "A watch fires before its client can see the change: the event is sent 20 ms late",
         (
+            Change(_FRONTEND, "from typing import Final\n", "import asyncio\nfrom typing import Final\n"),
             Change(
                 _FRONTEND,
                 "connection.replies.output.append(frames)",
@@ -30,16 +31,19 @@ MUTANTS: Final = (
                     )""",
             ),
         ),
+        check="watches",
     ),
     Mutant(
         "delete_fires_no_child_watch_of_node",
         "A watch fires before its client can see the change: deleting a znode does not fire its child watches",
         (Change(_WATCHES, "groups.append(self._child.pop_watchers(path))", "pass"),),
+        check="watches",
     ),
     Mutant(
         "reconnect_skips_missed_change",
         "Watches survive reconnection: a change made while the client was disconnected fires no event",
         (Change(_WATCHES, "elif znode[_MZXID] > seen_zxid:", "elif False:"),),
+        check="watches",
     ),
     Mutant(
         "reconnect_drops_child_watches",
@@ -53,6 +57,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="watches",
     ),
     Mutant(
         "restore_keeps_connections",
@@ -67,6 +72,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="watches",
     ),
     Mutant(
         "reads_overtake_own_writes",
@@ -78,6 +84,7 @@ MUTANTS: Final = (
                 "if op == inline_read_op and path_bytes == length - 13:",
             ),
         ),
+        check="session order",
     ),
     Mutant(
         "new_leader_expires_sessions_early",
@@ -89,6 +96,7 @@ MUTANTS: Final = (
                 "queue.add(id_, timeout_ms, start_ms + self._margin_ms - timeout_ms)",
             ),
         ),
+        check="session expiry",
     ),
     Mutant(
         "pings_via_follower_dropped",
@@ -100,11 +108,13 @@ MUTANTS: Final = (
                 "rejected: list[int] = []",
             ),
         ),
+        check="session expiry",
     ),
     Mutant(
         "reconnected_session_expired_from_queue",
         "An acknowledged reconnection restarts the timeout: a session already queued for expiry still expires",
         (Change(_EXPIRY, "elif queue.is_expiring(id_):", "else:"),),
+        check="session expiry",
     ),
     Mutant(
         "read_changes_store",
@@ -118,6 +128,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="checksums",
     ),
     Mutant(
         "reconnect_drops_recursive_watches",
@@ -129,11 +140,13 @@ MUTANTS: Final = (
                 "watches.watch_persistent(path, connection) and",
             ),
         ),
+        check="watches",
     ),
     Mutant(
         "overlapping_watches_fire_twice",
         "A connection is notified once per change: each of its matching persistent watches sends the event",
         (Change(_WATCHES, "dict.fromkeys(chain.from_iterable(groups))", "chain.from_iterable(groups)"),),
+        check="watches",
     ),
     Mutant(
         "ttl_age_from_log_time",
@@ -145,6 +158,7 @@ MUTANTS: Final = (
                 "max(self._ages.age_ms(mzxid, mtime_ms, now_ms), store.time_ms - mtime_ms) >",
             ),
         ),
+        check="TTL nodes",
     ),
     Mutant(
         "set_does_not_renew_ttl",
@@ -156,10 +170,12 @@ MUTANTS: Final = (
                 'self._ages.age_ms(int.from_bytes(tree.get(path).stat[:8], "big"), mtime_ms, now_ms)',
             ),
         ),
+        check="TTL nodes",
     ),
     Mutant(
         "read_only_mode_resumes_sessions",
         "Only a quorum confirms a session: a server in read-only mode resumes a replicated one",
         (Change(_READ_ONLY, " and (is_resuming or request.session_id == 0):", ":"),),
+        check="read-only mode",
     ),
 )

@@ -27,6 +27,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="ephemerals",
     ),
     Mutant(
         "session_ends_in_one_step",
@@ -43,6 +44,7 @@ MUTANTS: Final = (
                 "from quorate.common.runtime.steps import Steps, run_to_completion",
             ),
         ),
+        check="event loop stall",
     ),
     Mutant(
         "multi_in_one_step",
@@ -57,6 +59,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="event loop stall",
     ),
     Mutant(
         "session_end_deletes_foreign_ephemeral",
@@ -80,6 +83,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="state machine agreement",
     ),
     Mutant(
         "lose_session_table_in_snapshot",
@@ -91,6 +95,7 @@ MUTANTS: Final = (
                 "return SnapshotWriter(self.tree, [], self.zxid, self.time_ms)",
             ),
         ),
+        check="ephemeral owner",
     ),
     Mutant(
         "restore_loses_ephemeral_owners",
@@ -102,6 +107,7 @@ MUTANTS: Final = (
                 "self._ephemerals.setdefault(owner, {})",
             ),
         ),
+        check="ephemeral owner",
     ),
     Mutant(
         "restore_loses_zxid",
@@ -113,6 +119,7 @@ MUTANTS: Final = (
                 "",
             ),
         ),
+        check="state machine agreement",
     ),
     Mutant(
         "snapshot_overlay_not_recorded",
@@ -124,6 +131,7 @@ MUTANTS: Final = (
                 'if overlay is not None and path not in overlay and path == b"/":',
             ),
         ),
+        check="state machine agreement",
     ),
     Mutant(
         "ephemeral_outlives_session",
@@ -137,6 +145,7 @@ MUTANTS: Final = (
 """,
             ),
         ),
+        check="ephemeral owner",
     ),
     Mutant(
         "ephemeral_end_fires_no_events",
@@ -148,6 +157,7 @@ MUTANTS: Final = (
                 "ephemeral_events(self.tree, [])",
             ),
         ),
+        check="watches",
     ),
     Mutant(
         "late_child_lost_with_its_container",
@@ -156,11 +166,13 @@ MUTANTS: Final = (
             Change(_TREE, "if self.emptied_at(path) is None:", "if path not in self.containers:"),
             Change(_TREE, "if num_children:", "if num_children and path not in self.containers:"),
         ),
+        check="ephemeral owner",
     ),
     Mutant(
         "restore_loses_containers",
         "Empty containers are deleted: restoring a snapshot turns them into ordinary znodes",
         (Change(_SNAPSHOT, "containers=self._containers,", "containers={},"),),
+        check="state machine agreement",
     ),
     Mutant(
         "create_after_session_end",
@@ -192,11 +204,13 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
 """,
             ),
         ),
+        check="ephemeral owner",
     ),
     Mutant(
         "former_owner_still_writes",
         "FIFO client order: a write sent through the session's previous node is applied after newer requests",
         (Change(_STORE, "elif session.epoch != epoch:", "elif False:"),),
+        check="reads",
     ),
     Mutant(
         "version_check_skipped",
@@ -208,11 +222,13 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
                 "if expected_version > version:",
             ),
         ),
+        check="writes",
     ),
     Mutant(
         "multi_not_atomic",
         "A multi is atomic: the operations before a failed one are not rolled back",
         (Change(_MULTI, "for znode_count in tree.roll_back():", "for znode_count in [1]:"),),
+        check="writes",
     ),
     Mutant(
         "multi_check_ignored",
@@ -224,11 +240,13 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
                 'return (0, zxid, b"", ())',
             ),
         ),
+        check="writes",
     ),
     Mutant(
         "sequential_counter_reused",
         "Sequence numbers only increase: numbers are reused after children are deleted",
         (Change(_TREE, "creates = ((cversion + num_children) & 0xFFFFFFFF) >> 1", "creates = num_children"),),
+        check="sequences",
     ),
     Mutant(
         "delete_fires_no_child_watch",
@@ -240,6 +258,7 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
                 'return (_OK, zxid, b"", ((DELETED, path, node.acl),))',
             ),
         ),
+        check="watches",
     ),
     Mutant(
         "deleted_ttl_node_stays_listed",
@@ -254,20 +273,24 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
                 "        if owner:\n",
             ),
         ),
+        check=("TTL nodes", "state machine agreement"),
     ),
     Mutant(
         "rollback_loses_ttl",
         "An expired TTL node is deleted: rolling back its deletion in a multi makes it persistent",
         (Change(_TREE, "self.ttls[path] = ttl_ms\n            yield", "pass\n            yield"),),
+        check=("TTL nodes", "state machine agreement"),
     ),
     Mutant(
         "session_end_keeps_quota_usage",
         "A quota's usage is exact: the ephemeral znodes of an ended session still count",
         (Change(_BULK, "yield from tree.quotas.remove_usage(paths)", "pass"),),
+        check=("quotas", "state machine agreement"),
     ),
     Mutant(
         "bulk_path_ignores_quota",
         "A quota's usage is exact: the fast path for many siblings in a multi does not update it",
         (Change(_MULTI, " and not tree.quotas.may_cover_siblings(run.paths[start]):", ":"),),
+        check=("quotas", "state machine agreement"),
     ),
 )

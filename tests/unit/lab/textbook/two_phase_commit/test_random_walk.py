@@ -58,4 +58,6 @@ def test_seeds_detect_mutant(mutant: Mutant) -> None:
         check=False,
     )
     assert process.returncode == 0, process.stderr
-    assert "check" in process.stdout, f"{SEEDS} seeds did not detect the mutant: {mutant.description}"
+    assert any(f'"check":"{check}"' in process.stdout for check in mutant.checks), (
+        f"{SEEDS} seeds did not detect the mutant: {mutant.description}"
+    )
