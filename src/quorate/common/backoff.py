@@ -18,16 +18,17 @@ class Backoff:
 
     __slots__ = ("_bound_s", "_initial_s", "_max_s", "_random")
 
-    def __init__(self, initial_s: float, max_s: float, random: RandomSource) -> None:
+    def __init__(self, initial_s: float, max_s: float, random: RandomSource | None) -> None:
+        """Without `random` there is no jitter, which suits a caller that waits for something on its own machine."""
         self._initial_s = self._bound_s = min(initial_s, max_s)
         self._max_s = max_s
         self._random = random
 
     def next_delay_s(self) -> float:
         """Return the time to wait before the next attempt, and lengthen the delay after that."""
-        delay_s = self._bound_s * self._random.randrange(500, 1001) / 1000
+        delay_s = self._bound_s
         self._bound_s = min(2 * self._bound_s, self._max_s)
-        return delay_s
+        return delay_s if self._random is None else delay_s * self._random.randrange(500, 1001) / 1000
 
     async def sleep(self, deadline_s: float = math.inf) -> None:
         """Wait for the next delay, but at most until the event loop's time is `deadline_s`."""

@@ -165,7 +165,7 @@ class Node:
         self._admission = self._build_peer_admission(services, has_fixed_services=find_service is None)
         secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
-        self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
+        self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES, environment.random)
         self.cluster_listeners = ClusterListeners(
             config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
         )
@@ -331,6 +331,7 @@ class Node:
             lambda: self._serving and self._groups[CLUSTER_GROUP].is_ready_leader(),
             lambda: self.operations.backup(None),
             self.wall_ms,
+            self._environment.random,
         )
 
     def _build_group_manager(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import msgspec
@@ -27,7 +28,7 @@ class PeerEndpoint:
         self.received: list[tuple[int, list[Any]]] = []
         self.events: list[tuple[str, int]] = []
         self.admission = FakePeerAdmission(identity(node, **changes), secret=secret)
-        self.transport = PeerTransport(self.admission.handshake, self, 1 << 20)
+        self.transport = PeerTransport(self.admission.handshake, self, 1 << 20, Random(0))
         for peer, host in HOSTS.items():
             if peer != node:
                 self.transport.set_peer(peer, (host, PORT))

@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
+from random import Random
 from typing import Any
 
 import msgspec
@@ -62,7 +63,7 @@ class PeerEndpoint:
         self.events: list[tuple[Any, ...]] = []
         self.event_recorded = asyncio.Event()
         self.admission = ReportingAdmission(self, node, tls, secret)
-        self.transport = PeerTransport(self.admission.handshake, self, 1 << 20)
+        self.transport = PeerTransport(self.admission.handshake, self, 1 << 20, Random(0))
         scheduler = InputScheduler(Scheduler(), MemoryBudget())
         self.listener = PeerListener(self.admission.handshake, self, self, msgspec.msgpack.decode, 1 << 20, scheduler)
 

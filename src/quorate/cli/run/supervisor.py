@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from quorate.cli.common.errors import EXIT_CORRUPT_DATA, EXIT_INVALID_CONFIG
+from quorate.common.backoff import Backoff
 
 STOP_GRACE_S = 10.0
 """How long nodes may take to stop before they are killed."""
@@ -66,16 +67,16 @@ class NodeProcess:
     async def run(self, stopping: asyncio.Event) -> None:
         """Run and restart the node, returning once it has stopped permanently."""
         loop = asyncio.get_running_loop()
-        backoff_s = INITIAL_BACKOFF_S
+        backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random=None)
         starts = 0
         while not stopping.is_set() and not self.retired:
             started_s = loop.time()
             try:
                 process = await self._start()
             except OSError as error:  # a missing directory, full disk or process limit may be temporary
+                backoff_s = backoff.next_delay_s()
                 self._report(f"node {self.command.node} could not be started: {error}; retrying in {backoff_s:g} s")
                 await _wait_first(stopping.wait(), timeout_s=backoff_s)
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
                 continue
             self.process = process
             starts += 1
@@ -86,13 +87,13 @@ class NodeProcess:
             if stopping.is_set():
                 return
             if loop.time() - started_s >= BACKOFF_RESET_AFTER_S:
-                backoff_s = INITIAL_BACKOFF_S
+                backoff.reset()
+            backoff_s = backoff.next_delay_s()
             next_action = self._describe_next_action(exit_code, backoff_s)
             self._report(self._describe_exit(process.pid, exit_code, next_action))
             if not self._restart or self.retired or exit_code in (EXIT_CORRUPT_DATA, EXIT_INVALID_CONFIG):
                 return
             await _wait_first(stopping.wait(), timeout_s=backoff_s)
-            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
     def kill(self) -> None:
         if self.process is not None and self.process.returncode is None:

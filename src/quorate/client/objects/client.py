@@ -652,6 +652,7 @@ class Objects(SyncWrapper[AsyncObjects]):
         """
         self._make_client = partial(AsyncObjects, address, **options)
         super().__init__(*self._recreate())
+        self._make_client.keywords.pop("random", None)  # A forked child must not repeat the idempotency keys.
 
     def __getstate__(self) -> _PickledClient:
         urls, options, _ = self._wrapped.__getstate__()

@@ -16,8 +16,10 @@ from functools import partial
 from time import perf_counter
 from typing import Any, cast
 
+from quorate.common.backoff import Backoff
 from quorate.common.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.common.runtime.histogram import Histogram
+from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.principal import principal_of
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
@@ -114,7 +116,13 @@ class PeerLink:
     """Sends messages to one peer, and redials with exponential backoff whenever the connection is lost."""
 
     def __init__(
-        self, peer: int, address: tuple[str, int], handshake: Handshake, events: PeerEventHandler, max_frame_bytes: int
+        self,
+        peer: int,
+        address: tuple[str, int],
+        handshake: Handshake,
+        events: PeerEventHandler,
+        max_frame_bytes: int,
+        random: RandomSource,
     ) -> None:
         self.peer = peer
         self.address = address
@@ -137,6 +145,7 @@ class PeerLink:
         """The times from sending a keep-alive to receiving its echo."""
         self._events = events
         self._max_frame_bytes = max_frame_bytes
+        self._backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random)
         self._encoder = FrameEncoder()
         self.queue: list[Any] = []
         self._connection: _OutgoingConnection | None = None
@@ -224,14 +233,12 @@ class PeerLink:
 
     async def run(self) -> None:
         """Keep the link connected until it is cancelled or removed."""
-        backoff_s = INITIAL_BACKOFF_S
         try:
             while not self._is_removed:
                 if await self._run_connection():
-                    backoff_s = INITIAL_BACKOFF_S
+                    self._backoff.reset()
                 if not self._is_removed and self._replacement_task is None:
-                    await asyncio.sleep(backoff_s)
-                backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
+                    await self._backoff.sleep()
         finally:
             if self._replacement_task is not None and not self._replacement_task.cancel():
                 unused_connection = None if self._replacement_task.cancelled() else self._replacement_task.result()
@@ -361,13 +368,16 @@ class PeerLink:
 class PeerTransport:
     """Manages a node's outgoing links to all peers, which can be added and removed at any time."""
 
-    def __init__(self, handshake: Handshake, events: PeerEventHandler, max_frame_bytes: int) -> None:
+    def __init__(
+        self, handshake: Handshake, events: PeerEventHandler, max_frame_bytes: int, random: RandomSource
+    ) -> None:
         self.links: dict[int, PeerLink] = {}
         self.round_trips: dict[int, Histogram] = {}
         """The round-trip times of each link, for the metrics."""
         self._handshake = handshake
         self._events = events
         self._max_frame_bytes = max_frame_bytes
+        self._random = random
         self._is_running = False
         self._tasks: dict[asyncio.Task[None], int] = {}
         """The peer id of each link task. A removed link's task stays here until it has reported the disconnect."""
@@ -389,7 +399,7 @@ class PeerTransport:
         """
         link = self.links.get(peer)
         if link is None:
-            link = PeerLink(peer, address, self._handshake, self._events, self._max_frame_bytes)
+            link = PeerLink(peer, address, self._handshake, self._events, self._max_frame_bytes, self._random)
             self.links[peer], self.round_trips[peer] = link, link.round_trips
         elif link.address == address:
             return

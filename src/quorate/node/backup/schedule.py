@@ -24,6 +24,8 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.backoff import Backoff
+from quorate.common.runtime.random_source import RandomSource
 from quorate.net.http1.messages import AnyResponse, StreamingResponse
 from quorate.net.wire.admin import BackupStatus
 from quorate.node.backup import destination
@@ -51,6 +53,7 @@ class BackupSchedule:
         is_leader: Callable[[], bool],
         open_backup: Callable[[], Awaitable[AnyResponse]],
         wall_ms: Callable[[], int],
+        random: RandomSource,
     ) -> None:
         """`cluster_id` is empty until the node is a member. `open_backup` is the handler of `GET /backup`."""
         self._config = config
@@ -59,6 +62,7 @@ class BackupSchedule:
         self._is_leader = is_leader
         self._open_backup = open_backup
         self._wall_ms = wall_ms
+        self._random = random
         self._newest_s = 0
         self._failures = 0
         self._list_problem = self._save_problem = ""
@@ -80,7 +84,8 @@ class BackupSchedule:
         """Follow the schedule until cancelled."""
         loop = asyncio.get_running_loop()
         check_interval_s = min(self._settings.interval_s, MAX_CHECK_INTERVAL_S)
-        checked_at_s, retry_delay_s = -math.inf, 0
+        checked_at_s, retry_delay_s = -math.inf, 0.0
+        backoff = Backoff(FIRST_RETRY_DELAY_S, check_interval_s, self._random)
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             delay_s = retry_delay_s if self._should_save() else check_interval_s
@@ -89,8 +94,11 @@ class BackupSchedule:
             failures = self._failures
             await self._check()
             checked_at_s = loop.time()
-            has_failed = self._failures > failures
-            retry_delay_s = min(2 * retry_delay_s or FIRST_RETRY_DELAY_S, check_interval_s) if has_failed else 0
+            if self._failures > failures:
+                retry_delay_s = backoff.next_delay_s()
+            else:
+                retry_delay_s = 0.0
+                backoff.reset()
 
     def _should_save(self) -> bool:
         age_s = self._wall_ms() // 1000 - self._newest_s

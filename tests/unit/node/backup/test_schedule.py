@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -29,7 +30,9 @@ def test_deposed_leader_abandons_its_backup(tmp_path: Path) -> None:
         return StreamingResponse("application/octet-stream", stall(), on_close=released.set)
 
     async def scenario() -> None:
-        schedule = BackupSchedule(config, lambda: "a" * 32, lambda: not deposed.is_set(), open_backup, lambda: 10**12)
+        schedule = BackupSchedule(
+            config, lambda: "a" * 32, lambda: not deposed.is_set(), open_backup, lambda: 10**12, Random(0)
+        )
         task = asyncio.create_task(schedule.run())
         await asyncio.wait_for(released.wait(), scaled(60))
         await schedule._wait_for_exit()

@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from quorate.common.backoff import Backoff
 from quorate.net.http1.client import ClientResponse
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
@@ -135,18 +136,14 @@ class Aliases:
         except ConsulError:
             return False
 
-    async def _pause(self, previous_s: float, has_succeeded: bool) -> float:
-        """Sleep before the next read, and return the duration without its jitter."""
-        pause_s = MIN_PAUSE_S if has_succeeded else min(2 * previous_s, MAX_PAUSE_S)
-        await asyncio.sleep(pause_s * self._backend.group.random.randrange(50, 100) / 100)
-        return pause_s
-
     # --- Targets in this node's store ----------------------------------------------------------
 
     async def _follow_stored(self, alias: Check) -> None:
-        pause_s = MIN_PAUSE_S
+        backoff = Backoff(MIN_PAUSE_S, MAX_PAUSE_S, self._backend.group.random)
         while True:
-            pause_s = await self._pause(pause_s, await self._report_and_wait(alias))
+            if await self._report_and_wait(alias):
+                backoff.reset()
+            await backoff.sleep()
 
     async def _report_and_wait(self, alias: Check) -> bool:
         """Report the health of a stored target, and wait until it may have changed. Return False after a failure."""
@@ -209,19 +206,20 @@ class Aliases:
     # --- Targets that a client agent reads from the servers ------------------------------------
 
     async def _follow_remote(self, alias: Check) -> None:
-        loop, pause_s = asyncio.get_running_loop(), MIN_PAUSE_S
+        loop, backoff = asyncio.get_running_loop(), Backoff(MIN_PAUSE_S, MAX_PAUSE_S, self._backend.group.random)
         deadline_s: float | None = None
         while True:
             try:
                 outcome, queries = await self._read_from_servers(alias)
                 deadline_s = None
-                if has_succeeded := outcome is not None and await self._report(alias, outcome):
+                if outcome is not None and await self._report(alias, outcome):
                     await self._wait_for_any(alias, queries)
+                    backoff.reset()
             except ConsulError as error:
-                has_succeeded, deadline_s = False, deadline_s or loop.time() + MAX_OUTAGE_S
+                deadline_s = deadline_s or loop.time() + MAX_OUTAGE_S
                 if error.status == 403 or loop.time() >= deadline_s:
                     await self._report(alias, _failure(error))
-            pause_s = await self._pause(pause_s, has_succeeded)
+            await backoff.sleep()
 
     async def _read_from_servers(self, alias: Check) -> tuple[Outcome | None, list[str]]:
         """Return a target's health, or None to read it again, and the blocking queries that end when it changes."""

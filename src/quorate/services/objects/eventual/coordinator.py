@@ -187,7 +187,7 @@ class Coordinator:
         refusal: EventualResult | None = None,
     ) -> None:
         """Run a request on the first replica that executes it, starting with this node unless that gave a `refusal`."""
-        slot, rounds = key_slot(request.target.key), Rounds(deadline_s)
+        slot, rounds = key_slot(request.target.key), Rounds(deadline_s, self._host.random)
         slots = self._placement.range_of(slot)
         async for timeout_s in rounds:
             result = refusal

@@ -16,6 +16,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, TypeAlias
 
+from quorate.common.backoff import Backoff
+from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.causal_token import limit_gaps, merge_contexts
 from quorate.objects.protocol.messages import Problem
@@ -59,11 +61,11 @@ Votes: TypeAlias = Mapping[NodeId, View | None]
 class Rounds:
     """An asynchronous iterator over the timeouts of the attempts that can start before a deadline, at least one."""
 
-    def __init__(self, deadline_s: float) -> None:
+    def __init__(self, deadline_s: float, random: RandomSource) -> None:
         self._deadline_s = deadline_s
         self._count = 0
         self._is_repeated = False
-        self._repeat_delay_s = FIRST_REPEAT_DELAY_S
+        self._repeats = Backoff(FIRST_REPEAT_DELAY_S, ROUND_DELAY_S, random)
 
     def __aiter__(self) -> Rounds:
         return self
@@ -75,10 +77,8 @@ class Rounds:
             is_last = self._count == len(ROUND_TIMEOUTS_S) and not is_repeated
             if is_last or self._deadline_s - loop.time() <= ROUND_DELAY_S:
                 raise StopAsyncIteration
-            await asyncio.sleep(self._repeat_delay_s if is_repeated else ROUND_DELAY_S)
-        if is_repeated:
-            self._repeat_delay_s = min(2 * self._repeat_delay_s, ROUND_DELAY_S)
-        else:
+            await asyncio.sleep(self._repeats.next_delay_s() if is_repeated else ROUND_DELAY_S)
+        if not is_repeated:
             self._count += 1
         return min(ROUND_TIMEOUTS_S[self._count - 1], self._deadline_s - loop.time())
 
@@ -161,7 +161,7 @@ class Quorums:
 
     async def gather(self, key: bytes, options: EventualOptions, deadline_s: float) -> Problem | None:
         """Merge other replicas' states until the local one meets the request's guarantees, or the slot has moved."""
-        slot, level, rounds = object_slot(key), options.replicas, Rounds(deadline_s)
+        slot, level, rounds = object_slot(key), options.replicas, Rounds(deadline_s, self._host.random)
         votes: dict[NodeId, View | None] = {}
         digests: dict[NodeId, Digest] = {}
         asks_all_members, complete_rounds = False, 0
@@ -216,7 +216,7 @@ class Quorums:
 
     async def replicate(self, key: bytes, level: Replicas, version: int, deadline_s: float) -> Problem | None:
         """Wait until enough replicas have logged an object, whose write ran when the table had this `version`."""
-        slot, rounds, digest = object_slot(key), Rounds(deadline_s), self._transfer.digest(key)
+        slot, rounds, digest = object_slot(key), Rounds(deadline_s, self._host.random), self._transfer.digest(key)
         votes: dict[NodeId, View | None] = {}
         async for timeout_s in rounds:
             # A node drops a slot only after every current replica has pulled it.
@@ -260,7 +260,7 @@ class Quorums:
         lists: dict[NodeId, KeyList] = {}
         problem: Problem | None = None
         nodes, complete_rounds = [node_id], 0
-        rounds = Rounds(asyncio.get_running_loop().time() + options.timeout_s)
+        rounds = Rounds(asyncio.get_running_loop().time() + options.timeout_s, self._host.random)
         async for timeout_s in rounds:
             if options.required or self._find_list_problem({node_id: self.local_keys(request)}, options):
                 nodes = [node_id, *sorted(self._host.peers())]

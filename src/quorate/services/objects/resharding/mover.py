@@ -23,6 +23,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.backoff import Backoff
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.services.api import Group, RejectReason
 from quorate.services.common.shard_map import MoveObstacle, ShardId, SlotMove
@@ -215,13 +216,12 @@ class SlotMover:
             self._delayed_version = batch.version
             self._counts["moves_delayed_by_locks"] += 1
         deadline_ms = self._host.now_ms() + PATIENCE_S * 1000
-        delay_s = LOCK_POLL_INTERVAL_S
+        backoff = Backoff(LOCK_POLL_INTERVAL_S, RETRY_DELAY_S, self._host.random)
         while not self._store.can_release(batch.start, batch.end):
             if self._host.now_ms() >= deadline_ms:
                 self._report(MoveObstacle.LOCKS, batch)
                 return
-            await asyncio.sleep(delay_s)
-            delay_s = min(1.5 * delay_s, RETRY_DELAY_S)
+            await backoff.sleep()
 
     async def _complete(self, index: SlotIndex, batch: SlotMove) -> None:
         """Transfer released slots to the target, record that in the map, and purge them."""

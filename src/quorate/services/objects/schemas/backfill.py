@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from quorate.common.backoff import Backoff
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.objects.protocol.indexes import (
     READ_ENTRIES,
@@ -103,12 +104,11 @@ class IndexBackfill:
         return sorted({type_name for type_name, _ in (*incomplete, *upgraded, *stored.difference(required))})
 
     async def _run(self) -> None:
-        delay_s = RETRY_DELAY_S
+        backoff = Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, random=None)
         while type_names := self._outdated_classes():
             for type_name in type_names:
                 await self._rewrite_class(type_name)
-            await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
+            await backoff.sleep()
         self.is_active = False
 
     async def _rewrite_class(self, type_name: str) -> None:

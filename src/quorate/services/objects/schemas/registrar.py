@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from quorate.common.backoff import Backoff
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import RegisteredSchema, SchemaCheck, SchemaStatus
 from quorate.objects.model.schema import Incompatibility, Schema, incompatible_changes, parse_schema
@@ -234,7 +235,8 @@ class SchemaRegistrar:
 
     async def _register(self, schema: Schema) -> None:
         """Try to register a schema, until a change of the registry cancels this task."""
-        retry_delay_s, recheck_delay_s = RETRY_DELAY_S, RECHECK_DELAY_S
+        retries = Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
+        rechecks = Backoff(RECHECK_DELAY_S, MAX_RECHECK_DELAY_S, self._host.random)
         if len(members := self._host.members()) > MAX_RACING_MEMBERS:
             ahead = [node for node in members if node < self._host.node_id and node not in self._registry.members]
             await asyncio.sleep(RETRY_DELAY_S * sum(map(self._host.is_connected, ahead)))
@@ -244,11 +246,9 @@ class SchemaRegistrar:
                 problems = await self._try_to_register(schema)
             if problems:
                 self._refuse(problems)
-                await asyncio.sleep(recheck_delay_s)
-                recheck_delay_s = min(2 * recheck_delay_s, MAX_RECHECK_DELAY_S)
+                await rechecks.sleep()
             else:
-                await asyncio.sleep(retry_delay_s)
-                retry_delay_s = min(2 * retry_delay_s, MAX_RETRY_DELAY_S)
+                await retries.sleep()
 
     async def _try_to_register(self, schema: Schema) -> tuple[str, ...]:
         """Take the next step toward running a schema. Return why the schema is refused, if it is."""

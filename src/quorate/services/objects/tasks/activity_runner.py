@@ -24,6 +24,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from quorate.common.backoff import Backoff
 from quorate.common.security.outbound_policy import OutboundPolicy
 from quorate.objects.protocol.messages import (
     NEWER_SCHEMA,
@@ -276,7 +277,7 @@ class ActivityRunner:
 
     async def _replicate(self, task: StoredTask, command: StartAttempt | Commit | Postpone) -> bool:
         """Send an idempotent command to the task's shard until it is applied. Return False if it no longer applies."""
-        slot, delay_s = task_slot(task), RETRY_DELAY_S
+        slot, backoff = task_slot(task), Backoff(RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
         request = SubmitCommand(msgspec.msgpack.encode(replace(command, slot=slot)))
         while True:
             shard = self._client.owner(slot)
@@ -292,5 +293,4 @@ class ActivityRunner:
                 return False
             if reason is AbortReason.WRONG_SHARD:
                 await self._client.on_wrong_shard(slot, shard)
-            await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
+            await backoff.sleep()

@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.common.backoff import Backoff
 from quorate.consensus.api.replica import Leadership
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import Call, ObjectName, TaskSpec, TraceContext, TransactionResult
@@ -275,7 +276,7 @@ class TransactionExecutor:
 
         Return None if the request should go to the leader, after a conflict or because the service has been sharded.
         """
-        backoff_s = INITIAL_BACKOFF_S
+        backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, self._group.random)
         while True:
             txn.attempt_start_ms = self._group.now_ms()
             if txn.coordinator.awaited_shards:
@@ -302,8 +303,7 @@ class TransactionExecutor:
             if self._must_forward(txn) or (txn.may_forward and txn.conflict_key and not self._call_queues.is_leader()):
                 return None
             if must_back_off:
-                await asyncio.sleep(self._group.random.randrange(0, int(backoff_s * 1e6)) / 1e6)
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                await backoff.sleep()
 
     def _must_forward(self, txn: _TransactionRequest) -> bool:
         """Return whether the first reshard has begun since the request started here. It may remove this replica."""

@@ -21,6 +21,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, TypeAlias
 
+from quorate.common.backoff import Backoff
 from quorate.common.runtime.log_config import LogConfig
 from quorate.objects.protocol.code_location import locate_code
 from quorate.objects.protocol.messages import (
@@ -259,7 +260,7 @@ class WorkerProcess:
         self._on_message(message)
 
     async def _restart_loop(self) -> None:
-        backoff_s = INITIAL_BACKOFF_S
+        backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, random=None)
         while True:
             work_id = 0
             try:
@@ -270,14 +271,13 @@ class WorkerProcess:
                 problem = Problem("failed", type(error).__name__, f"cannot start a worker process: {error}")
             self.on_exit("the worker process was restarted" if problem is None else problem.message)
             if self._has_loaded:
-                backoff_s = INITIAL_BACKOFF_S
+                backoff.reset()
                 if problem is not None:
                     self._fail_culprit(0 if problem.name == PROCESS_KILLED else work_id, problem)
             elif problem is not None:
                 self.is_failing = True
                 _log.error("%s for %s: %s", START_FAILURE, self._options.code, problem.message)
-                await asyncio.sleep(backoff_s)
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                await backoff.sleep()
 
     async def _run_once(self) -> tuple[Problem | None, int]:
         """Run one process until it ends.  Return the failure, if it failed, and the work that it was executing."""

@@ -25,6 +25,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Final, TypeAlias
 
+from quorate.common.backoff import Backoff
 from quorate.consensus.api.replica import NodeId
 from quorate.services.objects.eventual.messages import ListViews, ViewList
 from quorate.services.objects.eventual.peers import PeerChannel
@@ -108,16 +109,17 @@ class CatchUp:
         return [history for history in self._table.views.ranges() if history.later]
 
     async def _run(self) -> None:
-        delay_s = FIRST_RETRY_DELAY_S
+        backoff = Backoff(FIRST_RETRY_DELAY_S, MAX_RETRY_DELAY_S, self._host.random)
         while unsettled := self._unsettled():
             self._wake.clear()
             idle = [part for part in unsettled if not any(_overlap(part, other) for other in self._copying.values())]
             if idle:
                 await self._attempt(idle)
             with suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
+                async with asyncio.timeout(backoff.next_delay_s()):
                     await self._wake.wait()
-            delay_s = FIRST_RETRY_DELAY_S if self._wake.is_set() else min(2 * delay_s, MAX_RETRY_DELAY_S)
+            if self._wake.is_set():
+                backoff.reset()
         self._is_running = False
         self._first_attempts_ms.clear()
 
