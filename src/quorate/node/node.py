@@ -65,6 +65,7 @@ from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.diagnostics import DiagnosticsReporter
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.quotas import QuotaTracker
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -169,9 +170,14 @@ class Node:
         self.cluster_listeners = ClusterListeners(
             config, self.members, self._admission, self._links, lambda: [each.service.name for each in self.served()]
         )
+        self.connectivity: Connectivity = self._build_connectivity()
         outbox = Outbox(self._links, environment.clock)
         self._quiescence = Quiescence(
-            config.timing, self._links, lambda: self._host, lambda: self.peer_status.unrelated_peers()
+            config.timing,
+            self._links,
+            self.connectivity,
+            lambda: self._host,
+            lambda: self.peer_status.unrelated_peers(),
         )
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
@@ -289,6 +295,15 @@ class Node:
         return f"{self._environment.random.getrandbits(128):032x}"
 
     # --- construction ------------------------------------------------------------------------
+
+    def _build_connectivity(self) -> Connectivity:
+        return Connectivity(
+            self.config.node,
+            self.config.timing,
+            self._links,
+            lambda peer: self._listener.last_received_s(peer),
+            self._on_connectivity_changed,
+        )
 
     def _build_driver(self, outbox: Outbox) -> Driver:
         stall_detector, clock = self._monitor.stall_detector, self._environment.clock
@@ -714,6 +729,7 @@ class Node:
 
     def on_connected(self, peer: int) -> None:
         self._monitor.event_log.on_peer_connected(peer)
+        self.connectivity.update()
         self._quiescence.wake_groups_on(peer)
         self._driver.schedule()
         self._notify_routers()
@@ -736,6 +752,9 @@ class Node:
             self.peer_status.on_peer_lost(peer)
             if not is_renewal and direction is Direction.OUTGOING:
                 self._monitor.event_log.on_peer_lost(peer)
+                self.connectivity.update()
+            elif not is_renewal:
+                self.connectivity.on_incoming_closed(peer)
             for group_id, group in self._groups.items():
                 group.on_peer_lost(peer, direction)
                 # When a connection is replaced (`is_renewal`), a leader must resend messages that may have been
@@ -744,6 +763,9 @@ class Node:
                     self._driver.step(group_id, PeerDisconnected(peer))
         except Exception as error:
             self._fail(error)
+        self._notify_routers()
+
+    def _on_connectivity_changed(self) -> None:
         self._notify_routers()
 
     def _notify_routers(self) -> None:

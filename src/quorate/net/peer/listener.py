@@ -256,6 +256,11 @@ class PeerListener:
             return None
         return connection.hello.incarnation
 
+    def last_received_s(self, peer: int) -> float | None:
+        """Return the loop time at which data last arrived on the peer's incoming connection, or None if it has none."""
+        connection = self._message_connections.get(peer)
+        return None if connection is None else connection.last_received_s
+
     def disconnect(self, peer: int) -> None:
         """Abort all incoming connections from `peer`, including snapshot transfers, and deliver nothing more from them.
 

@@ -31,6 +31,9 @@ MAX_CACHED_PAYLOADS: Final = 16
 REPORT_INTERVAL_MS: Final = 500
 """The interval at which a node sends `AppliedIndexes`."""
 
+SLOW_HEARTBEAT_FACTOR: Final = 12
+"""Multiplies the interval of `NodeHeartbeat` between unrelated peers, by default to 1 s."""
+
 BoundedInt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_TERM_OR_INDEX)]
 """A non-negative integer from a peer, bounded so that it is safe to use in arithmetic."""
 
@@ -189,10 +192,21 @@ class TransferRequest(Message, frozen=True, array_like=True, tag="TransferReques
 
 
 class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", gc=False):
-    """Shows a peer that the sender is alive, in place of the heartbeats of all sleeping groups (see `quiescence`)."""
+    """Shows a peer that the sender is alive, in place of the heartbeats of all sleeping groups (see `quiescence`).
+
+    It also reports the sender's links (see `connectivity`). All lists are empty in a healthy cluster.
+    """
 
     is_slow: bool = False
     """Whether the next one follows after `SLOW_HEARTBEAT_FACTOR` intervals."""
+    hears_recipient: bool = True
+    """Whether data from the recipient is arriving at the sender."""
+    unreachable: tuple[int, ...] = ()
+    """The peers that the sender does not reach in both directions."""
+    cut_off: tuple[int, ...] = ()
+    """The peers that the sender reaches, and that report not to reach the recipient."""
+    outside_core: tuple[int, ...] = ()
+    """The members outside the best healthy core that contains the sender (see `node.leader_placement`)."""
 
 
 class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):

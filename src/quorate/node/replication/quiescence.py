@@ -32,16 +32,15 @@ from quorate.consensus.api.replica import Event, NodeId, Receive, Role, Wake
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.config import TimingConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import REPORT_INTERVAL_MS, NodeHeartbeat, Sleep, WakeUp
+from quorate.node.replication.messages import REPORT_INTERVAL_MS, SLOW_HEARTBEAT_FACTOR, NodeHeartbeat, Sleep, WakeUp
 
 IDLE_MS: Final = 3 * REPORT_INTERVAL_MS
 """A leader puts its group to sleep after this time without activity. A follower requires half of it, which is still
 enough to have reported its final applied index.
 """
-SLOW_HEARTBEAT_FACTOR: Final = 12
-"""Multiplies the heartbeat interval and the tolerated silence between unrelated peers, by default to 1 s and 2.4 s."""
 SLEEPING_GROUPS_PER_TICK: Final = 4
 """Sleeping groups take turns at the node's tick, so that slow housekeeping such as automatic compaction continues."""
 
@@ -53,6 +52,7 @@ class Quiescence:
         self,
         timing: TimingConfig,
         links: PeerTransport,
+        connectivity: Connectivity,
         host: Callable[[], GroupHost],
         unrelated_peers: Callable[[], Collection[NodeId]],
     ) -> None:
@@ -60,10 +60,11 @@ class Quiescence:
         self._loop = asyncio.get_running_loop()
         self._timing = timing
         self._links = links
+        self._connectivity = connectivity
         self._host = host
         self._unrelated_peers = unrelated_peers
-        self._slow_due_ms: dict[NodeId, int] = {}
-        """The time of the next node heartbeat to each peer that was told to expect slow ones."""
+        self._slow_heartbeats: dict[NodeId, tuple[NodeHeartbeat, int]] = {}
+        """The last heartbeat to each peer that was told to expect slow ones, and the time of the next."""
         self._silence_ms = 2 * timing.election_timeout_ms // 3
         """A peer is silent after this time: at least two heartbeat intervals, and one less than an election timeout."""
         self.awake: dict[int, ReplicatedGroup] = {}
@@ -225,6 +226,7 @@ class Quiescence:
             self._wake_sleeping(peer)
         now_ms = self._heard_ms[peer] = self._host().now_ms()
         self._silent_at_ms[peer] = now_ms + self._silence_ms * (SLOW_HEARTBEAT_FACTOR if heartbeat.is_slow else 1)
+        self._connectivity.on_heartbeat(peer, heartbeat)
 
     def on_peer_lost(self, peer: NodeId) -> None:
         """Wake the groups that have a replica on a peer, because a connection to it has closed."""
@@ -234,7 +236,7 @@ class Quiescence:
     def _forget_peer(self, peer: NodeId) -> None:
         self._heard_ms.pop(peer, None)
         self._silent_at_ms.pop(peer, None)
-        self._slow_due_ms.pop(peer, None)
+        self._slow_heartbeats.pop(peer, None)
         self._peer_lost_ms = self._host().now_ms()
 
     def _on_timer(self, due_ms: int) -> None:
@@ -248,6 +250,7 @@ class Quiescence:
             # Leaders send their heartbeats at the same multiples, so all of them share one frame per peer.
             interval_ms = self._timing.heartbeat_interval_ms
             self._next_heartbeat_ms = (now_ms // interval_ms + 1) * interval_ms
+            self._connectivity.on_heartbeat_interval(now_ms)
             self._send_heartbeats(now_ms)
         due_ms = min([self._next_heartbeat_ms, *(deadline_ms for deadline_ms in deadlines_ms if deadline_ms > now_ms)])
         self._timer = self._loop.call_at(due_ms / 1000, self._on_timer, due_ms)
@@ -255,12 +258,15 @@ class Quiescence:
     def _send_heartbeats(self, now_ms: int) -> None:
         unrelated, interval_ms = self._unrelated_peers(), self._timing.heartbeat_interval_ms
         for peer, link in self._links.links.items():
-            if peer not in unrelated:
-                self._slow_due_ms.pop(peer, None)
-                self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
-            elif link.is_connected and now_ms >= self._slow_due_ms.get(peer, 0):
-                self._slow_due_ms[peer] = (now_ms // interval_ms + SLOW_HEARTBEAT_FACTOR) * interval_ms
-                self._send(CLUSTER_GROUP, peer, NodeHeartbeat(is_slow=True))
+            heartbeat = self._connectivity.heartbeat_for(peer, is_slow=peer in unrelated)
+            if not heartbeat.is_slow:
+                self._slow_heartbeats.pop(peer, None)
+                self._send(CLUSTER_GROUP, peer, heartbeat)
+                continue
+            previous = self._slow_heartbeats.get(peer)
+            if link.is_connected and (previous is None or heartbeat != previous[0] or now_ms >= previous[1]):
+                self._slow_heartbeats[peer] = heartbeat, (now_ms // interval_ms + SLOW_HEARTBEAT_FACTOR) * interval_ms
+                self._send(CLUSTER_GROUP, peer, heartbeat)
 
     def _drop_silent_peers(self, now_ms: int) -> None:
         for peer, silent_at_ms in [*self._silent_at_ms.items()]:

@@ -1,0 +1,144 @@
+"""Tracks which peers a node reaches in both directions, and which peers they reach.
+
+An open connection proves little, because a network can drop packets silently, also in only one direction. A node
+therefore *reaches* a peer only while data from the peer keeps arriving, and the peer's `NodeHeartbeat` confirms the
+same for the other direction. Any data counts, so that a heartbeat may wait behind a large frame.
+
+A silent peer may be down, or only the link to it may be broken. A third node can tell these apart, because a peer that
+is still running reports the loss too. The third node passes that report on in `NodeHeartbeat.cut_off`.
+
+All of this is only a hint for routing, health and the placement of leaders. The connections to an unreachable peer stay
+open until their much longer idle timeout, so that a short stall loses no messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S
+from quorate.net.peer.transport import MAX_BACKOFF_S, PeerTransport
+from quorate.node.config.config import TimingConfig
+from quorate.node.replication.messages import SLOW_HEARTBEAT_FACTOR, NodeHeartbeat
+
+MIN_SILENCE_MS: Final = 750
+"""A peer is unreachable after this long without data, or after two election timeouts if that is longer. It allows for
+two TCP retransmissions on a local network.
+"""
+REDIAL_MS: Final = int(1000 * (HANDSHAKE_TIMEOUT_S + MAX_BACKOFF_S))
+"""The time within which all nodes connect to a peer that has returned."""
+
+
+class Connectivity:
+    """A node's view of the working links in its cluster."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        timing: TimingConfig,
+        links: PeerTransport,
+        last_received_s: Callable[[NodeId], float | None],
+        on_change: Callable[[], None],
+    ) -> None:
+        """`last_received_s` is `PeerListener.last_received_s`. `on_change` is called when `reachable` has changed."""
+        self._node_id = node_id
+        self._links = links
+        self._last_received_s = last_received_s
+        self._on_change = on_change
+        silence_ms = max(MIN_SILENCE_MS, 2 * timing.election_timeout_ms)
+        self._max_silent_intervals = silence_ms // timing.heartbeat_interval_ms
+        self.reachable: frozenset[NodeId] = frozenset()
+        """The peers that this node reaches in both directions."""
+        self.outside_core: tuple[NodeId, ...] = ()
+        """The value for `NodeHeartbeat.outside_core`, which `LeaderPlacement` sets."""
+        self.version = 0
+        """Increases whenever `reachable` or a peer's report changes."""
+        self._unreachable: tuple[NodeId, ...] = ()
+        self._cut_off: dict[NodeId, tuple[NodeId, ...]] = {}
+        """For each node, the reachable peers that report not to reach it."""
+        self._cut_off_version = 0
+        self._heartbeats: dict[NodeId, NodeHeartbeat] = {}
+        """The last heartbeat on each peer's incoming connection."""
+        self._silences: dict[NodeId, tuple[float | None, int]] = {}
+        """When data last arrived from each peer, and the number of heartbeat intervals since then."""
+        self._silent: set[NodeId] = set()
+        self._down_ms: dict[NodeId, int] = {}
+        """The last time at which no other peer reached an unreachable peer either."""
+
+    def reaches(self, node: NodeId) -> bool:
+        """Return whether messages currently pass in both directions between this node and `node`."""
+        return node in self.reachable or node == self._node_id
+
+    def unreachable_from(self, peer: NodeId) -> tuple[NodeId, ...] | None:
+        """Return the nodes that `peer` reports not to reach, or None if this node does not reach `peer`."""
+        return self._heartbeats[peer].unreachable if peer in self.reachable else None
+
+    def reports(self) -> dict[NodeId, NodeHeartbeat]:
+        """Return the current heartbeats of this node and of the peers that it reaches."""
+        reports = {peer: self._heartbeats[peer] for peer in self.reachable}
+        return reports | {self._node_id: self.heartbeat_for(self._node_id, is_slow=False)}
+
+    def broken_links(self, now_ms: int) -> list[NodeId]:
+        """Return the unreachable peers that are known to be running, except those that may still be reconnecting."""
+        return [
+            node
+            for node in self._unreachable
+            if (node not in self._down_ms or now_ms - self._down_ms[node] > REDIAL_MS)
+            and any(node in self._heartbeats[peer].cut_off for peer in self.reachable)
+        ]
+
+    def heartbeat_for(self, peer: NodeId, *, is_slow: bool) -> NodeHeartbeat:
+        hears_peer = peer not in self._silent
+        return NodeHeartbeat(is_slow, hears_peer, self._unreachable, self._cut_off.get(peer, ()), self.outside_core)
+
+    def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
+        if heartbeat != self._heartbeats.get(peer):
+            self._heartbeats[peer] = heartbeat
+            self._silent.discard(peer)
+            self.update()
+
+    def on_incoming_closed(self, peer: NodeId) -> None:
+        self._heartbeats.pop(peer, None)
+        self.update()
+
+    def on_heartbeat_interval(self, now_ms: int) -> None:
+        """Detect silent peers. Silence is counted in calls, so that a stall of this node is not blamed on its peers."""
+        previous, self._silences, silent = self._silences, {}, set()
+        for peer in self._links.links:
+            received_s, heartbeat = self._last_received_s(peer), self._heartbeats.get(peer)
+            previous_s, intervals = previous.get(peer, (None, 0))
+            intervals = intervals + 1 if received_s == previous_s else 0
+            self._silences[peer] = received_s, intervals
+            expected_intervals = SLOW_HEARTBEAT_FACTOR if heartbeat is not None and heartbeat.is_slow else 0
+            if received_s is None or intervals >= expected_intervals + self._max_silent_intervals:
+                silent.add(peer)
+        if silent != self._silent or previous.keys() != self._silences.keys():
+            self._silent = silent
+            self.update()
+        if self._cut_off_version != self.version:
+            self._cut_off, self._cut_off_version = self._invert_reports(), self.version
+        for node in self._unreachable:
+            if node not in previous or len(self._cut_off.get(node, ())) == len(self.reachable):
+                self._down_ms[node] = now_ms
+
+    def _invert_reports(self) -> dict[NodeId, tuple[NodeId, ...]]:
+        reporters: dict[NodeId, list[NodeId]] = {}
+        for peer in sorted(self.reachable):
+            for node in self._heartbeats[peer].unreachable:
+                reporters.setdefault(node, []).append(peer)
+        return {node: tuple(peers) for node, peers in reporters.items()}
+
+    def update(self) -> None:
+        """Derive the view again, after a connection or a report has changed."""
+        links, previous = self._links.links, self.reachable
+        self.reachable = frozenset(
+            peer
+            for peer, heartbeat in self._heartbeats.items()
+            if heartbeat.hears_recipient and peer not in self._silent and peer in links and links[peer].is_connected
+        )
+        self._unreachable = tuple(sorted(links.keys() - self.reachable))
+        self._down_ms = {node: self._down_ms[node] for node in self._unreachable if node in self._down_ms}
+        self.version += 1
+        if self.reachable != previous:
+            self._on_change()
