@@ -212,6 +212,7 @@ class GroupManager:
             admission.known_voters,
             admission.known_data_nodes,
             admission.known_incarnations,
+            admission.known_zone,
             admission.is_leaving,
             admission.exclusion_reason,
             lambda: node.cluster_frontend,

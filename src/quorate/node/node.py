@@ -193,7 +193,12 @@ class Node:
             self._host, self._links, self._on_leadership_transferred, max_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
-        self.backup_coordinator = BackupCoordinator(self.members, environment.random, self._send_for_backup)
+        self.backup_coordinator = BackupCoordinator(
+            self.members,
+            environment.random,
+            self._send_for_backup,
+            lambda node: node == config.node or outbox.is_connected(node),
+        )
         self._backup_schedule = self._build_backup_schedule()
         self._backup_task: asyncio.Task[None] | None = None
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
@@ -210,7 +215,7 @@ class Node:
         if environment.connections is not None:
             environment.connections.reserved = lambda: extra_peer_fds(len(self._links.links) + 1)
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
-        self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
+        self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager, environment.random)
         self._placement = self._build_placement_controller()
         self._recovery = RecoveryCoordinator(
             self, self._placement.health, self._service_operations.collect_replica_reports
@@ -769,9 +774,11 @@ class Node:
         self._notify_routers()
 
     def _notify_routers(self) -> None:
-        """Tell the routers that a connection has changed, once the link has updated its state."""
+        """Tell the routers and pending requests that a connection has changed, once the link has updated its state."""
         for router in self.routers():
             self._loop.call_soon(router.on_topology_change)
+        self._loop.call_soon(self._service_operations.queries.on_links_changed)
+        self._loop.call_soon(self.backup_coordinator.requests.on_links_changed)
 
     def on_peer_error(self, peer: int) -> None:
         self._monitor.metrics.peer_failures["link"] += 1

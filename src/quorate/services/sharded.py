@@ -7,7 +7,7 @@ sends each request to the right shard. The frontend of a shard serves no clients
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -123,6 +123,10 @@ class RouterHost(Protocol):
         """Return all members in order, without the former members and other nodes that `peers` may include."""
         ...
 
+    def zone_of(self, node: NodeId) -> str:
+        """Return a member's zone, or an empty string if it has none as far as this node knows."""
+        ...
+
     def is_leaving(self) -> bool:
         """Return whether this node is being removed or replaced, so that its local state may vanish at any time."""
         ...
@@ -178,6 +182,12 @@ class RouterHost(Protocol):
     def wall_ms(self) -> int:
         """Return the Unix time in milliseconds according to this node's clock."""
         ...
+
+
+def own_zone_first(host: RouterHost, nodes: Iterable[NodeId]) -> list[NodeId]:
+    """Move the nodes that share the zone of the host's node to the front, and otherwise keep the order."""
+    zone = host.zone_of(host.node_id)
+    return sorted(nodes, key=lambda node: host.zone_of(node) != zone) if zone else [*nodes]
 
 
 class Router(Protocol):

@@ -13,15 +13,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 
+from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.ip_addresses import is_loopback
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
 from quorate.net.http1.strict_input import parse_body
+from quorate.net.peer.requests import AwaitedRequests
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.wire.admin import ChangeResponse, ServiceList, ServiceMemberStatus, ServiceStatus
 from quorate.node.admin.api import AdministeredNode
@@ -74,14 +77,13 @@ class ServiceOperations:
         links: PeerTransport,
         schedule_flush: Callable[[], None],
         group_manager: GroupManager,
+        random: RandomSource,
     ) -> None:
         self._node = node
         self._links = links
         self._schedule_flush = schedule_flush
         self._group_manager = group_manager
-        self._last_query_id = node.wall_ms() << 16
-        """Starts from the clock, so that a late response to a query from before a restart matches no query."""
-        self._waiting: dict[tuple[NodeId, int], asyncio.Future[ServiceReport]] = {}
+        self.queries: Final = AwaitedRequests[ServiceReport](random, self._is_connected)
         self._next_search_ms = 0
 
     def routes(self) -> dict[Route, Handler]:
@@ -273,24 +275,12 @@ class ServiceOperations:
         self, check: str, timeout_s: float, directory_version: int = 0
     ) -> dict[NodeId, ServiceReport | None]:
         """Return the report of each member, or None for a member that cannot be asked or does not respond in time."""
-        self._last_query_id += 1
-        query = ServiceQuery(self._last_query_id, check, directory_version)
+        query = ServiceQuery(self.queries.next_id(), check, directory_version)
 
         async def ask(member: NodeId) -> ServiceReport | None:
             if member == self._node.config.node:
                 return await self._build_report(query)
-            if not self._is_connected(member):
-                return None
-            response: asyncio.Future[ServiceReport] = asyncio.get_running_loop().create_future()
-            self._waiting[member, query.query_id] = response
-            self._send(member, query)
-            try:
-                async with asyncio.timeout(timeout_s):
-                    return await response
-            except TimeoutError:
-                return None
-            finally:
-                del self._waiting[member, query.query_id]
+            return await self.queries.exchange(member, query.query_id, partial(self._send, member, query), timeout_s)
 
         store = self._node.members
         # A service that is being enabled starts on the core nodes.
@@ -303,8 +293,8 @@ class ServiceOperations:
         """Respond to a member's query, or deliver a member's report to the request that waits for it."""
         if isinstance(message, ServiceQuery):
             self._send(peer, await self._build_report(message))
-        elif (response := self._waiting.get((peer, message.query_id))) is not None and not response.done():
-            response.set_result(message)
+        else:
+            self.queries.on_response(peer, message.query_id, message)
 
     async def _build_report(self, query: ServiceQuery) -> ServiceReport:
         problem = await self._group_manager.hosting_problem(query.check) if query.check else None

@@ -32,10 +32,12 @@ import itertools
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
+from quorate.net.peer.requests import AwaitedRequests
 from quorate.node.backup.shard_recovery import shards_of
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.messages import BackupRequest, BackupResponse, BackupStep
@@ -71,13 +73,18 @@ class BackupCoordinator:
     """Takes consistent cuts for the backups that this node serves, and matches responses to their requests."""
 
     def __init__(
-        self, members: ClusterStore, random: RandomSource, send: Callable[[NodeId, BackupRequest], bool]
+        self,
+        members: ClusterStore,
+        random: RandomSource,
+        send: Callable[[NodeId, BackupRequest], object],
+        is_reachable: Callable[[NodeId], bool],
     ) -> None:
-        """`send` reaches any member, including this node. It returns False if the member is not connected."""
+        """`send` and `is_reachable` accept any member, including this node."""
         self.members = members
         self.send = send
         self._random = random
-        self._waiting: dict[tuple[NodeId, BackupRequest], asyncio.Future[BackupResponse]] = {}
+        self.requests: Final = AwaitedRequests[BackupResponse](random, is_reachable)
+        """Each request is its own id, because it names its cut and the response echoes it."""
 
     async def take_cut(self, unsharded_groups: Collection[int] = (), *, is_partial: bool = False) -> Cut:
         """Return a cut that holds every write acknowledged before this call. The caller must close it.
@@ -107,19 +114,10 @@ class BackupCoordinator:
 
     async def exchange(self, node: NodeId, request: BackupRequest, timeout_s: float) -> BackupResponse | None:
         """Send a request once, and return the response, or None if there is none in time."""
-        key = node, request
-        response = self._waiting[key] = asyncio.get_running_loop().create_future()
-        try:
-            if self.send(node, request):
-                await asyncio.wait([response], timeout=timeout_s)
-            return response.result() if response.done() else None
-        finally:
-            del self._waiting[key]
+        return await self.requests.exchange(node, request, partial(self.send, node, request), timeout_s)
 
     def on_response(self, node: NodeId, response: BackupResponse) -> None:
-        waiting = self._waiting.get((node, response.request))
-        if waiting is not None and not waiting.done():
-            waiting.set_result(response)
+        self.requests.on_response(node, response.request, response)
 
 
 class Cut:

@@ -243,6 +243,14 @@ class PeerAdmission:
         """Return the data nodes, as far as they are known without a quorum."""
         return self._newest_store().data_nodes
 
+    def known_zone(self, node: NodeId) -> str:
+        """Return a member's zone as far as it is known without a quorum, or an empty string."""
+        # A new label does not change the membership's version, so `_newest_store` may lack it.
+        for store in (self._store, self.recovered_members):
+            if store is not None and (labels := store.sharding.labels.get(node)) is not None:
+                return labels.zone
+        return ""
+
     def known_incarnations(self) -> dict[NodeId, str]:
         """Return the incarnation of each current or leaving member that has joined, as far as it is known.
 

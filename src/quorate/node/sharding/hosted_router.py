@@ -57,6 +57,7 @@ class RouterEnvironment:
     voters: Callable[[], Collection[NodeId]]
     data_nodes: Callable[[], Collection[NodeId]]
     incarnations: Callable[[], Mapping[NodeId, str]]
+    zone_of: Callable[[NodeId], str]
     is_leaving: Callable[[], bool]
     exclusion_reason: Callable[[], str | None]
     cluster_frontend: Callable[[], ClusterFrontend | None]
@@ -231,6 +232,9 @@ class HostedRouter:
         """Return those of the nodes that run a router. Data nodes start theirs with the first reshard."""
         idle = () if self._shard_map.version else self._environment.data_nodes()
         return [node for node in nodes if node not in idle]
+
+    def zone_of(self, node: NodeId) -> str:
+        return self._environment.zone_of(node)
 
     def is_leaving(self) -> bool:
         return self._environment.is_leaving()

@@ -157,7 +157,7 @@ class Lessor:
         """Report keep-alives, propose the expiries that are due, and time out pending requests."""
         self.expiry.tick(now_ms)
         self.keepalives.tick(now_ms)
-        self._ttl_handler.tick(now_ms)
+        self._ttl_handler.tick()
 
     def is_idle(self) -> bool:
         """Return whether there are no leases, and no LeaseTimeToLive call needs the leader to be awake."""

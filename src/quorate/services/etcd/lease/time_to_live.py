@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from quorate.common.runtime.steps import TURN_WORK, Steps, batches
-from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
+from quorate.net.peer.requests import PendingRequest, PendingRequests
 from quorate.net.wire.etcd import etcd_pb2 as pb
 from quorate.net.wire.etcd.errors import EtcdError
 from quorate.net.wire.etcd.fast_encode import bytes_field, integer_field, varint_size
@@ -40,6 +40,17 @@ class TtlQuery(NamedTuple):
     deadline_ms: int
 
 
+class _PendingQuery(PendingRequest):
+    """A `TtlQuery` that is sent again whenever the leader does not respond."""
+
+    def __init__(self, query: TtlQuery, resend: Callable[[], None]) -> None:
+        self.query = query
+        self._resend = resend
+
+    def on_no_response(self) -> None:
+        self._resend()
+
+
 class TimeToLiveHandler:
     """Serves LeaseTimeToLive calls, querying the leader if this node does not track lease deadlines.
 
@@ -62,9 +73,7 @@ class TimeToLiveHandler:
         self._authenticator = authenticator
         self._timeout_ms = timeout_ms
         self._local_remaining_ms = local_remaining_ms
-        self._pending: dict[int, TtlQuery] = {}
-        self._last_request_id = 0
-        self._retry_at_ms = 0
+        self._pending = PendingRequests[_PendingQuery](group.random, lambda node: node == group.leadership.leader)
 
     def handle(self, call: Call, request: pb.LeaseTimeToLiveRequest) -> None:
         query = TtlQuery(call, request, self._group.now_ms() + self._timeout_ms)
@@ -75,48 +84,44 @@ class TimeToLiveHandler:
         if len(self._pending) >= MAX_PENDING_QUERIES:
             call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
             return
-        self._last_request_id += 1
-        self._pending[self._last_request_id] = query
+        request_id = self._pending.next_id()
+        pending = _PendingQuery(query, partial(self._query_leader, request_id))
+        self._pending.add(request_id, pending)
         if self._store.leases:
-            self._query_leader(self._last_request_id)
+            self._query_leader(request_id)
         else:
             # A group without leases may be asleep. A read index wakes it, and gives the leader the recent quorum
             # contact that it needs to respond.
-            request_id = self._last_request_id
+            self._pending.start_attempt(pending, None, RETRY_INTERVAL_MS / 1000)
             self._group.read_index(lambda _: self._query_leader(request_id))
 
     def _query_leader(self, request_id: int) -> None:
-        """Resolve a pending query locally if this node tracks the deadlines, or else send it to the leader."""
-        query = self._pending.get(request_id)
-        if query is None:
+        """Send a pending query to the leader, unless it has ended or this node now tracks the deadlines."""
+        pending = self._pending.get(request_id)
+        if pending is None:
             return
-        remaining_ms = self._local_remaining_ms(query.request.ID)
-        leader: NodeId | None = self._group.leadership.leader
-        if remaining_ms is not None:
-            del self._pending[request_id]
-            self._enqueue_read(query, remaining_ms)
-        elif leader is not None and leader != self._group.node_id:
-            self._group.send_message(leader, encode_request(request_id, query.request.ID))
+        query, leader = pending.query, self._group.leadership.leader
+        if query.call.is_done:
+            self._pending.pop(request_id)
+        elif query.deadline_ms <= self._group.now_ms():
+            self._pending.pop(request_id)
+            query.call.fail(*(EtcdError.NO_LEADER if leader is None else EtcdError.TIMEOUT).value)
+        elif (remaining_ms := self._local_remaining_ms(query.request.ID)) is not None:
+            self.on_response(TtlResponse(request_id, remaining_ms))
+        else:
+            self._pending.start_attempt(pending, leader, RETRY_INTERVAL_MS / 1000)
+            if leader is not None and leader != self._group.node_id:
+                self._group.send_message(leader, encode_request(request_id, query.request.ID))
 
     def on_response(self, response: TtlResponse) -> None:
-        query = self._pending.pop(response.request_id, None)
-        if query is not None:
-            self._enqueue_read(query, response.remaining_ms)
+        pending = self._pending.pop(response.request_id)
+        if pending is not None:
+            self._enqueue_read(pending.query, response.remaining_ms)
 
-    def tick(self, now_ms: int) -> None:
-        """Resend the pending queries every `RETRY_INTERVAL_MS`, and fail those that have timed out."""
-        if not self._pending or now_ms < self._retry_at_ms:
-            return
-        self._retry_at_ms = now_ms + RETRY_INTERVAL_MS
-        for request_id, query in list(self._pending.items()):
-            if query.deadline_ms <= now_ms:
-                del self._pending[request_id]
-                no_leader = self._group.leadership.leader is None
-                query.call.fail(*(EtcdError.NO_LEADER if no_leader else EtcdError.TIMEOUT).value)
-            elif query.call.is_done:
-                del self._pending[request_id]
-            else:
-                self._query_leader(request_id)
+    def tick(self) -> None:
+        """Resend the queries that were sent to an earlier leader."""
+        if self._pending:
+            self._pending.on_links_changed()
 
     def is_idle(self) -> bool:
         """Return whether no query is waiting for the leader."""

@@ -57,7 +57,7 @@ from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.result import OVER_QUOTA
 from quorate.services.objects.store.commands import object_key, object_slot
 from quorate.services.objects.workers.client import WorkerClient
-from quorate.services.sharded import RouterHost
+from quorate.services.sharded import RouterHost, own_zone_first
 
 FORWARDED_TIME_FRACTION: Final = 0.9
 """The part of the remaining time that a replica gets for a forwarded request, so that its error can arrive in time."""
@@ -101,7 +101,7 @@ class Coordinator:
         self._is_running = False
         self._tasks.cancel()
         self._queues.close()
-        self.peers.close()
+        self.peers.pending.close()
 
     def _is_over_quota(self, slots: ReplicatedRange) -> bool:
         if any(peer in slots.peers for peer in self.full_peers):
@@ -237,9 +237,11 @@ class Coordinator:
         self, request: Forward, slots: ReplicatedRange, rounds: Rounds, read_timeout_s: float, deadline_s: float
     ) -> EventualResult | None:
         """Try the other replicas until one may have executed a request. Return None if none has even refused it."""
-        # Prefer the same replica for a slot, so that a client usually sees its own writes even without a token.
+        # Prefer this node's zone, and in it the same replica for a slot, so that a client usually sees its own writes
+        # even without a token.
         first, refusal = key_slot(request.target.key) % max(len(slots.peers), 1), None
-        for node in sorted(slots.peers[first:] + slots.peers[:first], key=slots.view.learners.__contains__):
+        nodes = sorted(slots.peers[first:] + slots.peers[:first], key=slots.view.learners.__contains__)
+        for node in own_zone_first(self._host, nodes):
             timeout_s = deadline_s - asyncio.get_running_loop().time()
             if not self._host.is_connected(node) or timeout_s < MIN_FORWARDED_FRACTION * request.options.timeout_s:
                 continue
@@ -312,7 +314,7 @@ class Coordinator:
             if has_moved:
                 self._monitor.on_placement_change()
             self._sweeper.schedule_pass()
-            self.peers.on_connections_changed()
+            self.peers.pending.on_links_changed()
             self._catch_up.on_topology_change(has_moved)
             if self._is_in_use():
                 self._catch_up.log_views()

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId
+from quorate.net.peer.requests import PendingRequest, PendingRequests
 from quorate.services.objects.eventual.messages import (
     Body,
     DescribeSpans,
@@ -39,13 +38,21 @@ Responses: TypeAlias = asyncio.Queue[tuple[NodeId, Body | None]]
 """Receives one item for each node that was asked. None means that the node did not respond in time."""
 
 
-@dataclass(frozen=True, slots=True)
-class _PendingRequest:
-    """A request whose response has not arrived."""
+class _Request(PendingRequest):
+    """A request that is sent once, and whose response goes to a queue."""
 
-    node: NodeId
-    responses: Responses
-    deadline_s: float
+    def __init__(self, table: PendingRequests[_Request], recipient: NodeId, responses: Responses) -> None:
+        self.call_id: Final = table.next_id()
+        self._table = table
+        self._recipient = recipient
+        self._responses = responses
+
+    def complete(self, body: Body | None) -> None:
+        self._table.pop(self.call_id)
+        self._responses.put_nowait((self._recipient, body))
+
+    def on_no_response(self) -> None:
+        self.complete(None)
 
 
 class PeerChannel:
@@ -55,9 +62,7 @@ class PeerChannel:
         """`on_message` receives the sender, body and call ID of each message that is not a response."""
         self._host: Final = host
         self._on_message: Final = on_message
-        self._pending: dict[int, _PendingRequest] = {}
-        self._deadlines: DeadlineQueue[int] = DeadlineQueue(self._abandon)
-        self._last_call_id = 0
+        self.pending: Final = PendingRequests[_Request](host.random, host.is_connected)
         self._waiting_bytes = 0
         self._encode = msgspec.msgpack.Encoder().encode
         self._decode = msgspec.msgpack.Decoder(Envelope).decode
@@ -94,16 +99,14 @@ class PeerChannel:
     def ask_all(self, nodes: Iterable[NodeId], body: Body, timeout_s: float) -> Responses:
         """Send a request to several nodes. The caller need not wait for all responses."""
         responses: Responses = asyncio.Queue()
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
         for node in nodes:
             if not self._host.is_connected(node):
                 responses.put_nowait((node, None))
                 continue
-            # Start at a random number, so that a response to the previous process cannot match.
-            call_id = self._last_call_id = (self._last_call_id or self._host.random.randrange(0, 1 << 60)) + 1
-            self._pending[call_id] = _PendingRequest(node, responses, deadline_s)
-            self._deadlines.add(call_id, deadline_s)
-            self._send(node, Envelope(body, call_id))
+            request = _Request(self.pending, node, responses)
+            self.pending.add(request.call_id, request)
+            self.pending.start_attempt(request, node, timeout_s)
+            self._send(node, Envelope(body, request.call_id))
         return responses
 
     async def ask(self, node: NodeId, body: Body, timeout_s: float) -> Body | None:
@@ -118,20 +121,5 @@ class PeerChannel:
             raise ValueError(f"invalid message about eventually consistent objects: {error}") from error
         if not envelope.is_response:
             self._on_message(sender, envelope.body, envelope.call_id)
-        elif envelope.call_id in self._pending:
-            self._complete(envelope.call_id, envelope.body)
-
-    def on_connections_changed(self) -> None:
-        self._abandon([call for call, request in self._pending.items() if not self._host.is_connected(request.node)])
-
-    def _abandon(self, call_ids: list[int]) -> None:
-        for call_id in call_ids:
-            self._complete(call_id, None)
-
-    def _complete(self, call_id: int, body: Body | None) -> None:
-        request = self._pending.pop(call_id)
-        self._deadlines.remove(call_id, request.deadline_s)
-        request.responses.put_nowait((request.node, body))
-
-    def close(self) -> None:
-        self._deadlines.close()
+        elif (request := self.pending.get(envelope.call_id)) is not None:
+            request.complete(envelope.body)

@@ -11,7 +11,8 @@ Replicas accept writes independently, so they cannot deduplicate retries. A writ
 rejected, unless `quorate-attempt: 1` marks it as a first attempt. A client that wrongly relies on deduplication then
 gets an error instead of a second increment.
 
-In a sharded service, a response for one object names a node with a replica, which is this node if it has one:
+In a sharded service, a response for one object names a node with a replica. That is this node if it has one, and
+otherwise a node in the same zone if one is reachable:
 
     quorate-shard: 5; replica=2; map=17
 """

@@ -8,7 +8,7 @@
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
     GET    /-/tasks               list, retry and cancel tasks (see `http_tasks`)
-    GET    /-/nodes               the URLs of all nodes
+    GET    /-/nodes               the URLs of all nodes, and their zones
     GET    /-/shards              the slot map and the known leaders, for clients that route directly
     GET    /                      an interactive page for trying the API
 
@@ -266,6 +266,13 @@ class HttpListener:
         scheme = "http" if config.credentials is None else "https"
         return {node: client_url(address, scheme) for node, address in addresses.items()}
 
+    def _describe_nodes(self) -> Response:
+        urls, locator = self._node_urls(), self._locator
+        document: dict[str, object] = {"nodes": [*urls.values()]}
+        if zone := locator.zone_of(locator.node_id):
+            document |= {"zone": zone, "zones": {url: locator.zone_of(node) for node, url in urls.items()}}
+        return json_response(document)
+
     def _describe_shards(self) -> Response:
         shard_map = self._locator.map
         leaders = {shard: self._locator.find_leader(shard) for shard in shard_map.groups}
@@ -491,7 +498,7 @@ class HttpListener:
         if request.path == "/-/nodes":
             if self._config.is_disk_hung():  # Clients use this path as the health check.
                 return _to_response(unavailable("the disk of this node is hung"))
-            return json_response({"nodes": [*self._node_urls().values()]})
+            return self._describe_nodes()
         if request.path == "/-/shards":
             return self._describe_shards()
         return self._get_objects(request, CallOptions(request), found)

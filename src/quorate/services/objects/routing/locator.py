@@ -30,7 +30,7 @@ from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
 from quorate.services.objects.routing.messages import FindLeader, FindShard, LeaderStatus, PeerMessenger, ShardLocation
 from quorate.services.objects.store.store import ObjectsStore
-from quorate.services.sharded import RouterHost
+from quorate.services.sharded import RouterHost, own_zone_first
 
 QUERY_INTERVAL_MS: Final = 100
 """The minimum time between two rounds of `FindLeader` for one shard."""
@@ -125,11 +125,14 @@ class ShardLocator:
         return True
 
     def nearest_replica(self, shard: ShardId) -> NodeId | None:
-        """Return this node if it holds a replica of the shard, and otherwise a connected node that does."""
+        """Return this node if it holds a replica of the shard, or else a connected one, if possible in this zone."""
         replicas = self._host.replicas(shard)
         if self.node_id in replicas:
             return self.node_id
-        return next((node for node in replicas if self._host.is_connected(node)), None)
+        return next((node for node in own_zone_first(self._host, replicas) if self._host.is_connected(node)), None)
+
+    def zone_of(self, node: NodeId) -> str:
+        return self._host.zone_of(node)
 
     # --- leaders ---------------------------------------------------------------------------------------
 

@@ -17,17 +17,21 @@ from typing import Any, Final, TypeAlias
 
 from quorate.common.runtime.deadlines import DeadlineQueue
 from quorate.consensus.api.replica import NodeId
+from quorate.net.peer.requests import PendingRequest, PendingRequests
+from quorate.services.api import ConsistencyLevel
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import Timeouts
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     PeerMessenger,
     PollWrites,
+    ReadCall,
     RequestBody,
+    ScanKeys,
     ShardRequest,
     ShardResponse,
 )
-from quorate.services.sharded import RouterHost
+from quorate.services.sharded import RouterHost, own_zone_first
 
 RESEND_INTERVAL_S: Final = 0.5
 """The time until a request is first sent again. It doubles with each attempt, because requests may be large."""
@@ -52,17 +56,13 @@ class RequestLost(Exception):
     """Raised if a request that must not be resent has no response. It may have been executed, or may still be."""
 
 
-class _PendingRequest:
+class _Request(PendingRequest):
     """A request to a shard whose caller is waiting for the response."""
-
-    __slots__ = ("is_poll", "node", "response", "shard", "waiter")
 
     def __init__(self, shard: ShardId) -> None:
         self.shard = shard
         self.is_poll = False
         """Whether this is the long poll of watches, which is pending even while the node is idle and healthy."""
-        self.node: NodeId | None = None
-        """The node to which the request was last sent."""
         self.response: ShardResponse | None = None
         self.waiter: asyncio.Future[None] | None = None
 
@@ -70,10 +70,12 @@ class _PendingRequest:
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
 
+    def on_no_response(self) -> None:
+        self.wake()
 
-def _wake_all(requests: list[_PendingRequest]) -> None:
-    for pending in requests:
-        pending.wake()
+
+def _is_weak_read(request: RequestBody) -> bool:
+    return isinstance(request, ReadCall | ScanKeys) and request.options.level is not ConsistencyLevel.STRONG
 
 
 def _cancel_all(futures: list[asyncio.Future[Any]]) -> None:
@@ -89,12 +91,9 @@ class ShardClient:
         self._locator: Final = locator
         self._messenger: Final = messenger
         self._handlers: Final[dict[type, tuple[Handler, bool]]] = {}
-        self._last_call_id = host.random.randrange(0, 1 << 52)
-        """Starts at a random value, so that responses to an earlier process of this node match no request."""
-        self._pending: Final[dict[int, _PendingRequest]] = {}
+        self._pending: Final = PendingRequests[_Request](host.random, host.is_connected)
         self.timeouts: Final = Timeouts()
         self._handler_deadlines: Final = DeadlineQueue(_cancel_all)
-        self._response_deadlines: Final = DeadlineQueue(_wake_all)
         self._running: Final[dict[ShardId, dict[tuple[NodeId, int], tuple[asyncio.Future[Any], bool]]]] = {}
         """For each shard, the future of each running handler and whether it needs the leader, by sender and call id."""
         self._preferred: Final[dict[ShardId, NodeId]] = {}
@@ -144,16 +143,17 @@ class ShardClient:
                         interval_s = min(2 * interval_s, MAX_RESEND_INTERVAL_S)
                     if response is None or self._locator.known_leader(shard_id) != leader:
                         continue
-                await self._wait(pending, RETRY_DELAY_S)
+                await self._wait(pending, None, RETRY_DELAY_S)
         finally:
-            del self._pending[call_id]
+            self._pending.pop(call_id)
 
     async def request_any(
         self, shard_id: ShardId, request: RequestBody, is_wanted: Callable[[], bool] = lambda: True
     ) -> Any:
         """Send a request to the shard's replicas in turn, and return the first response. The caller must set a timeout.
 
-        Return None if no replica has responded and `is_wanted` has become false.
+        A weak read starts in this node's zone. Return None if no replica has responded and `is_wanted` has become
+        false.
 
         Raises:
             ShardGone: The shard was dropped.
@@ -163,36 +163,39 @@ class ShardClient:
         try:
             while is_wanted():
                 self._check_exists(shard_id)
-                for node in self._replicas_by_preference(shard_id):
+                nodes = self._replicas_by_preference(shard_id)
+                for node in own_zone_first(self._host, nodes) if _is_weak_read(request) else nodes:
+                    if not self._host.is_connected(node):
+                        continue
                     message = ShardRequest(call_id, shard_id, request)
                     response = await self._send(node, message, pending, RESEND_INTERVAL_S)
                     if response is not None and response.body is not None:
                         return response.body
-                await self._wait(pending, RETRY_DELAY_S)
+                await self._wait(pending, None, RETRY_DELAY_S)
             return None
         finally:
-            del self._pending[call_id]
+            self._pending.pop(call_id)
 
     def _replicas_by_preference(self, shard: ShardId) -> list[NodeId]:
-        """Return the reachable replicas: a healthy local one, the last one that responded, the leader, the others."""
+        """Return the replicas: a healthy local one, the last one that responded, the leader, the others."""
         host, locator = self._host, self._locator
         if not locator.is_sharded:
             return [host.node_id]
         local = None if locator.readable_replica(shard) is None else host.node_id
         candidates = [local, self._preferred.get(shard), locator.find_leader(shard), *host.replicas(shard)]
-        return [node for node in dict.fromkeys(candidates) if node is not None and host.is_connected(node)]
+        return [node for node in dict.fromkeys(candidates) if node is not None]
 
-    def _add_pending(self, shard: ShardId) -> tuple[int, _PendingRequest]:
-        self._last_call_id += 1
-        pending = self._pending[self._last_call_id] = _PendingRequest(shard)
-        return self._last_call_id, pending
+    def _add_pending(self, shard: ShardId) -> tuple[int, _Request]:
+        call_id, pending = self._pending.next_id(), _Request(shard)
+        self._pending.add(call_id, pending)
+        return call_id, pending
 
     def _check_exists(self, shard: ShardId) -> None:
         if self._host.is_dropped(shard):
             raise ShardGone(f"shard {shard} was dropped")
 
     async def _send(
-        self, node: NodeId, message: ShardRequest, pending: _PendingRequest, timeout_s: float
+        self, node: NodeId, message: ShardRequest, pending: _Request, timeout_s: float
     ) -> ShardResponse | None:
         """Send one attempt. Return its response, or None after a timeout, a leader change or a lost connection."""
         if pending.response is None or pending.response.body is None:
@@ -202,25 +205,21 @@ class ShardClient:
             else:
                 self._messenger.send(node, message)
             if pending.response is None:
-                await self._wait(pending, timeout_s)
+                await self._wait(pending, node, timeout_s)
         pending.node = None
         return pending.response
 
-    async def _wait(self, pending: _PendingRequest, timeout_s: float) -> None:
-        """Wait for `pending.wake` or for the timeout."""
-        loop = asyncio.get_running_loop()
-        pending.waiter, deadline_s = loop.create_future(), loop.time() + timeout_s
-        self._response_deadlines.add(pending, deadline_s)
-        try:
-            await pending.waiter
-        finally:
-            self._response_deadlines.remove(pending, deadline_s)
+    def _wait(self, pending: _Request, node: NodeId | None, timeout_s: float) -> Awaitable[None]:
+        """Wait for `pending.wake`, for the timeout, or until `node` is unreachable."""
+        pending.waiter = asyncio.get_running_loop().create_future()
+        self._pending.start_attempt(pending, node, timeout_s)
+        return pending.waiter
 
     def pending_count(self) -> int:
         return len(self.awaited_shards())
 
     def awaited_shards(self) -> list[ShardId]:
-        return [pending.shard for pending in self._pending.values() if not pending.is_poll]
+        return [pending.shard for pending in self._pending if not pending.is_poll]
 
     def stop(self) -> None:
         self._handler_deadlines.close()
@@ -241,12 +240,10 @@ class ShardClient:
 
     def on_topology_change(self) -> None:
         """Stop waiting for responses from nodes that are no longer connected."""
-        for pending in self._pending.values():
-            if pending.node is not None and not self._host.is_connected(pending.node):
-                pending.wake()
+        self._pending.on_links_changed()
 
     def _on_leader_change(self, shard: ShardId) -> None:
-        for pending in self._pending.values():
+        for pending in self._pending:
             # A request to a node that has turned out to be the leader is still in progress.
             if pending.shard == shard and (pending.node is None or pending.node != self._locator.known_leader(shard)):
                 pending.wake()
