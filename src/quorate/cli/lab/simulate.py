@@ -71,7 +71,10 @@ COUNT_HEADERS = ("times", "in runs")
 ALL, NONE = "all", "none"
 DEFAULT_SHRINK_RUNS = 200
 
-PLAN_OPTIONS = ("seed", "seeds", "protocol", "service", "nodes", "shards", "clients", "rate", "duration", "faults")
+PLAN_OPTIONS = (
+    *("seed", "seeds", "protocol", "service", "nodes", "shards", "clients", "rate", "duration", "faults"),
+    "liveness",
+)
 """The options whose values a plan file already contains, and which therefore conflict with --plan."""
 
 EPILOG = """\b
@@ -84,7 +87,8 @@ Examples:
   quorate simulate --service objects --nodes 30 --shards 16 --duration 20
   quorate simulate --seeds 100000 --scheduler tcp://10.0.0.1:8786 --resume campaign.jsonl
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
-  quorate simulate --faults crash,power-loss --duration 20
+  quorate simulate --faults crash,power-loss --duration 20 --no-liveness
+  quorate simulate --faults none --duration 1   little more than the liveness phase
   quorate simulate --seeds 20 --check-determinism   run each seed twice and compare
   quorate simulate --plan quorate-failure-17.plan.json
 
@@ -146,6 +150,7 @@ def load_simulator() -> SimulatorApi:
             duration_s=settings.duration_s,
             faults=settings.faults,
             shards=settings.shards,
+            liveness=settings.liveness,
         )
         plan = generate_plan(seed, options)
         # A very short run can end before some of its faults start. Drop those, because a plan may not contain a fault
@@ -259,6 +264,12 @@ class CountRange(RangeType):
 @click.option(
     "--faults", default=ALL, show_default=True, metavar="LIST", help="Comma-separated fault names, `all` or `none`."
 )
+@click.option(
+    "--liveness/--no-liveness",
+    default=True,
+    show_default=True,
+    help="End each run with lasting outages, regardless of --faults, and check that a healthy core serves the clients.",
+)
 @click.option("--list-faults", is_flag=True, help="List the available faults and exit.")
 @click.option(
     "--jobs", type=click.IntRange(1, 1024), metavar="N", help="Number of worker processes.  [default: one per core]"
@@ -326,6 +337,7 @@ def simulate(
     rate: float,
     duration: float,
     faults: str,
+    liveness: bool,
     list_faults: bool,
     jobs: int | None,
     scheduler: str | None,
@@ -359,6 +371,7 @@ def simulate(
             operations_per_s=rate,
             duration_s=duration,
             faults=_parse_faults(faults, simulator.faults),
+            liveness=liveness,
         )
         for node_count, shard_count in itertools.product(nodes, (shards[-1], shards[0])):
             sized = msgspec.structs.replace(settings, nodes=node_count, shards=shard_count)
@@ -684,6 +697,9 @@ class SimulateCommand:
             self._print(f"Interrupted after {totals.runs} of {len(self.options.seeds)} runs.")
             if self.options.journal is not None:
                 self._print("Run the same command again to resume.")
+        stall_s, stall = totals.longest_stall
+        if stall:
+            self._print(f"Longest stall in the liveness phase: {stall_s:.1f} s\n  {stall}")
         self._print(report.render_totals(totals, elapsed_s))
         if missing:
             self._print("\n" + report.render_missing_coverage(missing, totals.runs))
@@ -759,6 +775,8 @@ class SimulateCommand:
         self._print(f"  from     {report.describe_size(before)}\n  to       {report.describe_size(after)}")
         for injection in after.injections:
             self._print(f"             {report.describe_injection(injection)}")
+        for outage in after.outages:
+            self._print(f"             {report.describe_outage(outage)}")
         if progress.smallest.text != failed.text:
             self._print(report.render_shrunk_message(progress.smallest.text))
 

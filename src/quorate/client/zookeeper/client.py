@@ -272,6 +272,10 @@ class ZooKeeperClient:
         """Allow the client to reconnect after `suspend`."""
         self._may_connect.set()
 
+    def unique_name(self) -> str:
+        """Return 32 random hexadecimal digits, by which a caller can recognize a sequential znode as its own."""
+        return f"{self._random.randrange(0, 1 << 128):032x}"
+
     def add_credentials(self, credentials: str) -> None:
         """Add a `digest` identity, given as `"user:password"`, for all requests that have not been sent yet."""
         self._credentials.append(credentials)

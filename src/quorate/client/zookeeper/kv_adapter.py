@@ -28,6 +28,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
+from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.net.wire.zookeeper.protocol import Stat
 
@@ -83,7 +84,13 @@ class ZooKeeperKVClient:
     """
 
     def __init__(
-        self, address: str, name: str, tls: ssl.SSLContext | None = None, credentials: str | None = None
+        self,
+        address: str,
+        name: str,
+        tls: ssl.SSLContext | None = None,
+        credentials: str | None = None,
+        *,
+        random: RandomSource | None = None,
     ) -> None:
         """Create a client without connecting yet.
 
@@ -92,6 +99,7 @@ class ZooKeeperKVClient:
             name: Identifies this client in lists of lock holders and waiters.
             tls: The TLS context, or `None` for plaintext.
             credentials: `user:password` for the `digest` scheme. Credentials in the URL take precedence.
+            random: The source of all random choices. A simulation passes a seeded one.
 
         Raises:
             ValueError: The address is invalid.
@@ -100,7 +108,8 @@ class ZooKeeperKVClient:
         self._credentials = url_credentials or credentials
         self._name = name
         self._tls = tls
-        self._client = ZooKeeperClient(self._hosts, SystemRandom(), tls=tls, credentials=self._credentials)
+        self._random = random or SystemRandom()
+        self._client = ZooKeeperClient(self._hosts, self._random, tls=tls, credentials=self._credentials)
         self._locks: list[AsyncZnodeLock] = []
 
     async def __aenter__(self) -> Self:
@@ -297,4 +306,4 @@ class ZooKeeperKVClient:
         return election
 
     def _new_client(self, ttl_s: float) -> ZooKeeperClient:
-        return ZooKeeperClient(self._hosts, SystemRandom(), round(ttl_s * 1000), self._tls, self._credentials)
+        return ZooKeeperClient(self._hosts, self._random, round(ttl_s * 1000), self._tls, self._credentials)

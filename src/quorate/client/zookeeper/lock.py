@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import uuid
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
@@ -64,7 +63,7 @@ class AsyncZnodeLock:
         self._path = path
         self._owner = owner
         self._timeout_s = timeout
-        self._node_prefix = f"{uuid.uuid4().hex}{LOCK_MARKER}"
+        self._node_prefix = f"{client.unique_name()}{LOCK_MARKER}"
         """A unique name prefix, by which the lock finds its znode if the reply to the create request is lost."""
         self._node_name = ""
         self._confirmed_at_s = 0.0

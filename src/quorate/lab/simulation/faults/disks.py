@@ -36,7 +36,7 @@ class SlowDisk(Fault):
 
 
 class PersistentSlowDisk(Fault):
-    """A simulator fault that makes disk syncs slow for the rest of the run, including the healing phase.
+    """A simulator fault that makes disk syncs slow until the end of the healing phase.
 
     A cluster whose only problem is slow disks must still elect a leader and make progress.
     """
@@ -52,8 +52,7 @@ class PersistentSlowDisk(Fault):
     def inject(self, world: World, injection: Injection) -> Undo | None:
         nodes = world.target_nodes(injection)
         world.record_fault(injection, f"up to {injection.amount * 1000:.0f} ms on {nodes}, from now on")
-        for node in nodes:
-            world.fault_state.slow_syncs(node, injection.amount)
+        world.slow_disk_undos += [world.fault_state.slow_syncs(node, injection.amount) for node in nodes]
         return None
 
 

@@ -95,6 +95,8 @@ class ClusterSettings:
     """The number of shards that the objects service will get. With 1, it is never resharded."""
     data_nodes: int = 0
     """Number of data nodes that join at the start. If there are any, the first spare is a data node too."""
+    zones: int = 0
+    """Number of zones of an unsharded cluster. With 0, the nodes name no zone."""
 
 
 class SimulatedCluster:
@@ -176,12 +178,16 @@ class SimulatedCluster:
     def _placement(self, node: int) -> PlacementConfig:
         """Return the node's zone and the rebuild delay, which the seed chooses in a sharded run."""
         if not self.is_sharded:
-            return PlacementConfig()
+            return PlacementConfig(zone=f"zone-{node % self.settings.zones}" if self.settings.zones else "")
         random = Random(f"{self.simulation.seed}/placement")
         zone_count, rebuild_delay_s = random.choice(ZONE_COUNTS), random.choice(REBUILD_DELAYS_S)
         if len(self.initial_nodes) > MAX_CORE_NODES:
             zone_count = LARGE_CLUSTER_ZONES
         return PlacementConfig(zone=f"zone-{node % zone_count}" if zone_count else "", rebuild_delay_s=rebuild_delay_s)
+
+    def zone(self, node: int) -> str:
+        """Return the node's zone. A node that names none is a zone of its own."""
+        return self._placement(node).zone or node_host(node)
 
     def client_addresses(self, group_id: int = SERVICE_GROUP) -> list[str]:
         """Return a service's addresses on all nodes including spares, so that clients survive membership changes."""

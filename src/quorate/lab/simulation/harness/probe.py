@@ -59,8 +59,9 @@ class Probe:
         self.random = Random(f"{machine.simulation.seed}/{self.name}")
         self.calls: list[Call] = []
         self.stopping = False
+        self.is_running = True
         self.must_keep_sessions = True
-        """Whether losing a session or a lock is a violation. It is not if the core itself has had an outage."""
+        """Whether losing a session or a lock is a violation. It is not if a stall may outlast a lease."""
         self._pause_s = pause_s
 
     def wall_clock(self) -> float:

@@ -231,6 +231,8 @@ class Workload:
         self._progress_baseline: dict[int, int] = {}
         self._finished = False
         self._scenario = service.create_scenario(self)
+        self.service_name = service.name
+        self.probe = self._scenario.probe
 
     def _record_trace(self, machine: Machine, kind: str, text: str) -> None:
         if self.simulation.trace is not None:

@@ -91,6 +91,8 @@ class World:
         self.injection_count = 0
         self.withheld: set[int] = set()
         """The nodes that must stay down even after `heal`, because they are being declared lost."""
+        self.slow_disk_undos: list[Undo] = []
+        """The functions that repair the disks which stay slow after `heal`."""
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
         """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""
         self._last_id = 0
@@ -159,6 +161,12 @@ class World:
             self._holds[node].clear()
             self._start_unless_held(node)
         self.record_trace("fault", "all faults have ended")
+
+    def repair_slow_disks(self) -> bool:
+        """Repair the disks that have stayed slow after `heal`, and return whether there were any."""
+        for undo in self.slow_disk_undos:
+            undo()
+        return bool(self.slow_disk_undos)
 
     def record_fault(self, injection: Injection, text: str) -> None:
         """Count and trace a fault that actually had an effect."""

@@ -58,6 +58,8 @@ class Summary:
     digest: str = ""
     simulated_s: float = 0.0
     real_s: float = 0.0
+    longest_stall_s: float = 0.0
+    longest_stall: str = ""
 
 
 class WorkerPool(Protocol):
@@ -102,6 +104,8 @@ def summarize_result(result: RunResult, real_s: float) -> Summary:
         digest=result.digest,
         simulated_s=result.simulated_s,
         real_s=real_s,
+        longest_stall_s=result.longest_stall_s,
+        longest_stall=result.longest_stall,
     )
 
 
@@ -116,7 +120,7 @@ def summarize_task_failure(plan: Plan, failure: TaskFailure) -> Summary:
 def time_limit_s(plan: Plan) -> float:
     """Return the CPU time after which a run counts as hung, which is about 30 times what it should need."""
     scale = max(1.0, plan.nodes / 3) * max(1.0, plan.shards / 2) * max(1.0, plan.operations_per_s / 100)
-    return 240.0 + scale * (plan.duration_s + 60.0)
+    return 240.0 + scale * (plan.duration_s + sum(outage.for_s for outage in plan.outages) + 60.0)
 
 
 def do_nothing() -> None:
@@ -241,11 +245,16 @@ class CampaignTotals:
     """The failed runs, by seed."""
     digests: dict[int, str] = field(default_factory=dict)
     """The digest of each run, by seed."""
+    longest_stall: tuple[float, str] = (0.0, "")
+    """The duration in seconds and the description of the longest stall in any liveness phase."""
 
     def add(self, summary: Summary) -> None:
         self.runs += 1
         self.simulated_s += summary.simulated_s
         self.digests[summary.plan.seed] = summary.digest
+        if summary.longest_stall:
+            stall = summary.longest_stall_s, f"seed {summary.plan.seed}, {summary.longest_stall}"
+            self.longest_stall = max(self.longest_stall, stall)
         self.faults.update(dict.fromkeys(summary.plan.faults))
         for name, count in summary.coverage.items():
             self.coverage[name] += count

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorate.lab.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, summarize_result
-from quorate.lab.simulation.runtime.plan import Injection, Plan, RunResult
+from quorate.lab.simulation.runtime.plan import Injection, Outage, Plan, RunResult
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.diagram_html import RunSummary, render_html
 from quorate.lab.simulation.tracing.diagram_text import LateViolation, render_text
@@ -133,6 +133,8 @@ def command_for_seed(plan: Plan, all_faults: Sequence[str]) -> str:
     ):
         if value != default:
             argv += [option, value]
+    if not plan.liveness:
+        argv.append("--no-liveness")
     return shlex.join(argv)
 
 
@@ -146,11 +148,12 @@ def command_for_plan_file(file: Path) -> str:
 
 
 def describe_size(plan: Plan) -> str:
-    """Return a one-line description of a plan's size: its faults, clients, operations and duration."""
+    """Return a one-line description of a plan's size: its faults, clients, operations, duration and outages."""
     operations = "" if plan.max_operations is None else f" with {_pluralize(plan.max_operations, 'operation')} each"
+    outages = f", {_pluralize(len(plan.outages), 'outage')}" if plan.outages else ""
     return (
         f"{_pluralize(len(plan.injections), 'fault')}, {_pluralize(len(plan.active_clients()), 'client')}{operations}, "
-        f"{plan.duration_s:g} s"
+        f"{plan.duration_s:g} s{outages}"
     )
 
 
@@ -159,6 +162,11 @@ def describe_injection(injection: Injection) -> str:
     target = f", target {injection.target}" if injection.target else ""
     amount = f", amount {injection.amount:g}" if injection.amount else ""
     return f"{injection.fault} at {injection.at_s:g} s{duration}{target}{amount}"
+
+
+def describe_outage(outage: Outage) -> str:
+    core_faults = f", after {outage.core_faults_s:g} s of faults in the core" if outage.core_faults_s else ""
+    return f"{outage.kind} outage for {outage.for_s:g} s, target {outage.target}{core_faults}"
 
 
 def _pluralize(number: int, noun: str) -> str:
@@ -246,6 +254,8 @@ def totals_to_json(totals: CampaignTotals, real_s: float) -> dict[str, object]:
         "runs": totals.runs,
         "simulated_s": round(totals.simulated_s, 3),
         "elapsed_s": round(real_s, 3),
+        "longest_stall_s": round(totals.longest_stall[0], 1),
+        "longest_stall": totals.longest_stall[1] or None,
         "digest": totals.digest(),
         "digests": {str(seed): digest for seed, digest in sorted(totals.digests.items())},
         "coverage": {name: totals.coverage[name] for name in sorted({**totals.coverage, **totals.faults})},

@@ -13,6 +13,9 @@ In the *healing phase*, all faults end and the cluster must recover: it must hav
 progress, and all members must converge to the same state. Finally, the histories that the clients recorded are checked.
 A disk that hangs forever still does while the clients must make progress. Its node is restarted only for the rest.
 
+In the *liveness phase*, the plan's outages spare only a healthy core, which must serve clients while they last. See
+`liveness.phase`. Afterwards, the cluster is healed and must converge again.
+
 The protocol invariants and the agreement between stores are checked throughout, and the first violation ends the run.
 
 A run depends only on its plan, so the same plan always gives the same `RunResult.digest`.
@@ -59,6 +62,8 @@ from quorate.lab.simulation.invariants.observer import InvariantObserver
 from quorate.lab.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
 from quorate.lab.simulation.invariants.shards import SHARDS_RECOVERED_KEY, ShardInvariants
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
+from quorate.lab.simulation.liveness.outages import ROUND_TRIPS_MS, ZONES, generate_outages
+from quorate.lab.simulation.liveness.phase import LivenessPhase
 from quorate.lab.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
 from quorate.lab.simulation.runner.fault_generator import generate_injections
 from quorate.lab.simulation.runtime.cpu_cost import CpuCostModel
@@ -157,6 +162,7 @@ class PlanOptions:
     duration_s: float = 60.0
     faults: tuple[str, ...] = tuple(FAULTS)
     shards: int = 1
+    liveness: bool = False
 
 
 def impossible_faults(plan: Plan) -> tuple[str, ...]:
@@ -232,6 +238,10 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
         injections=tuple(generate_injections(seed, setting, faults)),
         shards=options.shards,
         core_nodes=_choose_core_nodes(seed, options),
+        liveness=options.liveness,
+        outages=generate_outages(seed) if options.liveness else (),
+        zones=ZONES if options.liveness else 0,
+        round_trip_ms=Random(f"{seed}/round trip").choice(ROUND_TRIPS_MS) if options.liveness else 1,
     )
 
 
@@ -277,6 +287,8 @@ def run(plan: Plan, *, record: bool = False, service: SimulatedService | None = 
         result.coverage = simulated_run.coverage()
         result.digest = simulated_run.simulation.digest()
         result.simulated_s = simulated_run.simulation.now_s
+        result.longest_stall_s = simulated_run.liveness.longest_stall_s
+        result.longest_stall = simulated_run.liveness.longest_stall
         result.trace = simulated_run.simulation.trace
         simulated_run.close()
         del simulated_run
@@ -386,6 +398,7 @@ class _Run:
             late_position=late_position,
             shards=plan.shards,
             data_nodes=plan.nodes - plan.core_count(),
+            zones=plan.zones,
         )
         if self._has_slow_disks and self._has_tasks:
             settings = replace(settings, storage=SLOW_OBJECTS_STORAGE)
@@ -417,6 +430,7 @@ class _Run:
             )
             for position, (group_id, service) in enumerate(by_group.items())
         ]
+        self.liveness = LivenessPhase(self._world, plan, self._workloads)
 
     # --- callbacks -------------------------------------------------------------------------------------
 
@@ -482,7 +496,7 @@ class _Run:
     # --- phases ------------------------------------------------------------------------------
 
     def execute(self) -> None:
-        """Run the safety phase, the healing phase and the final checks. Raise `Violation` if a check fails."""
+        """Run the safety, healing and liveness phases. Raise `Violation` if a check fails."""
         plan, simulation, workloads = self.plan, self.simulation, self._workloads
         try:
             self._world.start()
@@ -508,22 +522,28 @@ class _Run:
             self._wait_for(
                 lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
             )
-            self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
-            self._wait_for(self._are_groups_settled, MEMBERSHIP_TIMEOUT_S, "all changes to groups to finish")
-            self._wait_for(self._are_shards_settled, MEMBERSHIP_TIMEOUT_S, "all slot moves and transactions to finish")
-            self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
-            self._wait_for(self._are_workloads_settled, CONVERGENCE_TIMEOUT_S, "anti-entropy and handoffs to finish")
-            self._wait_for(
-                self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish"
-            )
+            self._settle()
+            for workload in workloads:
+                for violation in workload.violations():
+                    raise violation
+            if plan.outages:
+                self.liveness.run()
+                self._leaderless_since_s.clear()
+                self._settle()
         except DeadlockError as error:
             raise Violation("deadlock", str(error)) from error
+
+    def _settle(self) -> None:
+        """Wait until the healed cluster has converged, and compare the replicas."""
+        self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
+        self._wait_for(self._are_groups_settled, MEMBERSHIP_TIMEOUT_S, "all changes to groups to finish")
+        self._wait_for(self._are_shards_settled, MEMBERSHIP_TIMEOUT_S, "all slot moves and transactions to finish")
+        self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
+        self._wait_for(self._are_workloads_settled, CONVERGENCE_TIMEOUT_S, "anti-entropy and handoffs to finish")
+        self._wait_for(self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish")
         # Run the check as a simulation step, so that a violation stops the simulation and is raised here.
-        simulation.after(0.0, self._check_final_state)
-        simulation.run_until(simulation.now_s)
-        for workload in workloads:
-            for violation in workload.violations():
-                raise violation
+        self.simulation.after(0.0, self._check_final_state)
+        self.simulation.run_until(self.simulation.now_s)
 
     def _serve_without_hung_nodes(self, timeout_s: float) -> None:
         """Require progress while disks still hang, unless a quorum needs their nodes. Then restart these nodes."""

@@ -95,6 +95,7 @@ def shrink_with(
     shrinker = _PlanShrinker(progress, workers, limit_s, on_tick)
     while not shrinker.is_exhausted:
         previous_plan = shrinker.plan
+        _simplify_outages(shrinker)
         for reduce in (_cut_after_violation, _drop_injections, _drop_clients, _drop_operations, _shorten):
             reduce(shrinker)
         if shrinker.plan == previous_plan:
@@ -165,6 +166,18 @@ def _cut_after_violation(shrinker: _PlanShrinker) -> None:
             msgspec.structs.replace(plan, injections=earlier),
         ]
     )
+
+
+def _simplify_outages(shrinker: _PlanShrinker) -> None:
+    """Try the liveness phase on its own, with fewer outages, without faults in the core, and with nearby zones."""
+    replace = msgspec.structs.replace
+    _minimize(shrinker, lambda plan: plan.outages, lambda plan, outages: replace(plan, outages=outages))
+    if not shrinker.plan.outages:
+        return
+    shrinker.try_candidates([replace(shrinker.plan, injections=(), duration_s=min(shrinker.plan.duration_s, 1.0))])
+    outages = tuple(replace(outage, core_faults_s=0.0) for outage in shrinker.plan.outages)
+    shrinker.try_candidates([replace(shrinker.plan, outages=outages)])
+    shrinker.try_candidates([replace(shrinker.plan, round_trip_ms=1)])
 
 
 def _drop_injections(shrinker: _PlanShrinker) -> None:

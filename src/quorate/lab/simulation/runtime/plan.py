@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
+from typing import Literal, TypeAlias
 
 import msgspec
 
@@ -29,6 +30,9 @@ MAX_CLIENTS = 250
 """A client's number determines the last part of its address, and the final checks need one more per service."""
 MAX_OPERATIONS_PER_S = 100_000.0
 MAX_DURATION_S = 1_000_000.0
+MAX_ROUND_TRIP_MS = 150
+MAX_CORE_FAULTS_S = 4
+"""Longer faults in the core would end the ZooKeeper sessions of the probes."""
 TARGET_PATTERN = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
 
 
@@ -47,6 +51,32 @@ class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
     amount: float = 0.0
     """Intensity of the fault. Each fault defines its meaning."""
+
+
+OutageKind: TypeAlias = Literal[
+    "silent-nodes",
+    "silent-zone",
+    "isolation",
+    "one-way-partition",
+    "partial-partition",
+    "broken-link",
+    "client-partition",
+    "slow-links",
+    "slow-disks",
+    "hung-disks",
+    "slow-restart",
+]
+
+
+class Outage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A lasting fault of the liveness phase. It spares a healthy core, which must serve the clients meanwhile."""
+
+    kind: OutageKind
+    for_s: float
+    target: Literal["leader", "follower"] = "leader"
+    """The first node that is left out of the core. The seed may add others."""
+    core_faults_s: float = 0.0
+    """For this long before the outage, the core has crashes and partitions. Then only the core is healed."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -77,6 +107,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """How many of the nodes are core nodes. The others are data nodes. By default, up to nine nodes are all core nodes,
     and a larger cluster has five.
     """
+    liveness: bool = True
+    """Whether `outages` was to be generated. Like `faults`, it only records the options."""
+    outages: tuple[Outage, ...] = ()
+    """The outages of the liveness phase, in order. Without any, the phase is skipped."""
+    zones: int = 0
+    """The number of zones of an unsharded cluster. With 0, each node is a zone. With shards, the seed chooses."""
+    round_trip_ms: float = 1
+    """The round trip between zones during the liveness phase."""
 
     def core_count(self) -> int:
         """Return the number of core nodes. They have the lowest IDs."""
@@ -115,6 +153,9 @@ class RunResult:
     simulated_s: float = 0.0
     trace: Trace | None = None
     """Set only if a trace was requested."""
+    longest_stall_s: float = 0.0
+    longest_stall: str = ""
+    """Describes the call that waited longest during the liveness phase, if there was one."""
 
 
 def find_plan_error(plan: Plan) -> str:
@@ -147,9 +188,16 @@ def _plan_errors(plan: Plan) -> Iterator[str]:
     for name, value, maximum in (
         ("operations_per_s", plan.operations_per_s, MAX_OPERATIONS_PER_S),
         ("duration_s", plan.duration_s, MAX_DURATION_S),
+        ("round_trip_ms", plan.round_trip_ms, MAX_ROUND_TRIP_MS),
+        *((f"outages[{index}].for_s", outage.for_s, MAX_DURATION_S) for index, outage in enumerate(plan.outages)),
     ):
         if not 0 < value <= maximum:  # This also rejects NaN.
             yield f"{name} is {value}; it must be more than 0, and at most {maximum:.0f}"
+    for index, outage in enumerate(plan.outages):
+        if not 0 <= outage.core_faults_s <= MAX_CORE_FAULTS_S:
+            yield f"outages[{index}].core_faults_s is {outage.core_faults_s}; it must be from 0 to {MAX_CORE_FAULTS_S}"
+    if plan.zones < 0:
+        yield f"zones is {plan.zones}; it must be at least 0"
     if plan.max_operations is not None and plan.max_operations < 1:
         yield f"max_operations is {plan.max_operations}; it must be at least 1"
     numbers = plan.client_numbers or ()

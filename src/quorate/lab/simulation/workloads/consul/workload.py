@@ -36,6 +36,7 @@ from quorate.lab.simulation.workloads.consul.values import (
     use_transaction,
 )
 from quorate.lab.simulation.workloads.consul.watches import watch_keys, watch_service
+from quorate.lab.simulation.workloads.key_probes import probe_consul
 
 Activity = Callable[[WorkloadClient], Awaitable[None]]
 
@@ -92,6 +93,7 @@ class ConsulClients:
             KV,
             find_violations=self.history.violations,
             unsettled_reason=self._agents.unsettled_reason,
+            probe=partial(probe_consul, agent_address=self._agents.hosts[1].address),
         )
 
     async def run_client(self, world: ClientWorld) -> None:

@@ -11,10 +11,11 @@ from quorate.lab.checking.etcd.check import find_violations
 from quorate.lab.checking.etcd.operations import to_kv_operations
 from quorate.lab.checking.etcd.records import ALL_KEYS, History
 from quorate.lab.checking.models import KV
+from quorate.lab.simulation.harness.probe import Probe
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload, linearizability_violations
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.activities import Recorder
-from quorate.lab.simulation.workloads.etcd.auth import enable_auth, grant_and_revoke_role
+from quorate.lab.simulation.workloads.etcd.auth import ROOT, enable_auth, grant_and_revoke_role
 from quorate.lab.simulation.workloads.etcd.client import REGISTERS, SharedState, WorkloadClient
 from quorate.lab.simulation.workloads.etcd.connections import disconnect_during_request, pause_client, switch_member
 from quorate.lab.simulation.workloads.etcd.large_requests import use_many_keys
@@ -47,6 +48,7 @@ from quorate.lab.simulation.workloads.etcd.watches import (
     use_watch,
     wait_for_revision,
 )
+from quorate.lab.simulation.workloads.key_probes import probe_etcd
 from quorate.net.wire.etcd.etcd_pb2 import (
     LeaseLeasesRequest,
     LeaseLeasesResponse,
@@ -113,7 +115,10 @@ class EtcdClients:
         self._history_watchers = workload.client_numbers[:HISTORY_WATCHER_COUNT]
 
     def scenario(self) -> Scenario:
-        return Scenario(self.run_client, self.inspect, find_violations=self.violations)
+        return Scenario(self.run_client, self.inspect, find_violations=self.violations, probe=self.run_probe)
+
+    async def run_probe(self, probe: Probe) -> None:
+        await probe_etcd(probe, ROOT if self.shared.auth_enabled else "")
 
     async def run_client(self, world: ClientWorld) -> None:
         """Run one client until the workload stops."""

@@ -9,6 +9,7 @@ from typing import Final
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload
+from quorate.lab.simulation.workloads.key_probes import probe_etcd
 from quorate.lab.simulation.workloads.recipes import (
     barriers,
     config_discovery,
@@ -138,4 +139,4 @@ def create_scenario(workload: Workload) -> Scenario:
     """Return a scenario that tests `quorate.AsyncClient` and its recipes against nodes that serve the etcd API."""
     plan = workload.plan
     shared = SharedState(pause_s=plan.clients / plan.operations_per_s, client_count=len(workload.client_numbers))
-    return Scenario(partial(run_client, shared), partial(check_final_state, shared))
+    return Scenario(partial(run_client, shared), partial(check_final_state, shared), probe=probe_etcd)

@@ -14,6 +14,7 @@ from quorate.lab.checking.zookeeper.records import History
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, Workload, linearizability_violations
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.activities import Recorder
+from quorate.lab.simulation.workloads.key_probes import probe_zookeeper
 from quorate.lab.simulation.workloads.zookeeper.client import (
     DIRECTORIES,
     EPHEMERALS_DIR,
@@ -128,7 +129,7 @@ class ZooKeeperClients:
         self.shared = SharedState(workload, self.recorder)
 
     def scenario(self) -> Scenario:
-        return Scenario(self.run_client, self.inspect, find_violations=self.violations)
+        return Scenario(self.run_client, self.inspect, find_violations=self.violations, probe=probe_zookeeper)
 
     async def run_client(self, world: ClientWorld) -> None:
         """Run one client until the workload stops, then close its session."""

@@ -1,0 +1,50 @@
+"""Checks that a restarted node reports ready only after it has caught up."""
+
+from __future__ import annotations
+
+from quorate.lab.simulation.harness.cluster import SimulatedCluster
+from quorate.lab.simulation.harness.world import World
+from quorate.lab.simulation.runtime.violation import Violation
+from quorate.node.admin.health import readyz
+
+
+def unready_reason(cluster: SimulatedCluster, node: int) -> str:
+    """Return why the node fails `/readyz`, or "" if it passes."""
+    if not cluster.is_serving(node):
+        return "it is down or starting"
+    return "; ".join(readyz(cluster.nodes[node].status())[1]["reasons"])
+
+
+class CatchUpChecker:
+    """Compares a node that has become ready with what the other nodes had applied while it was down."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._missed: dict[int, dict[int, tuple[int | None, int]]] = {}
+        """For each node that has not been ready since it was down, each group's leader and applied index then."""
+
+    def poll(self) -> None:
+        """Raise `Violation` if a node is ready too early."""
+        world, cluster = self._world, self._world.cluster
+        for node in world.in_service:
+            if not cluster.is_up(node):
+                self._missed[node] = {
+                    group: (cluster.leader(group), max(cluster.applied_index(each, group) for each in world.in_service))
+                    for group in world.service_groups()
+                }
+            elif node in self._missed and not unready_reason(cluster, node):
+                world.coverage["catch-ups checked"] += 1
+                for group, (leader, index) in self._missed.pop(node).items():
+                    # A shard without a leader is exempt, so that its loss does not make every node unready.
+                    has_kept_leader = leader is not None and leader == cluster.leader(group)
+                    if has_kept_leader or group not in world.shards.groups().values():
+                        self._check(node, group, index)
+
+    def _check(self, node: int, group_id: int, index: int) -> None:
+        group = self._world.cluster.group(node, group_id)
+        if group is not None and node in group.replica.configuration().voters and group.applied_index < index:
+            text = (
+                f"node {node} reports ready at index {group.applied_index} of group {group_id}, "
+                f"but index {index} was applied before it started"
+            )
+            raise Violation("readiness", text, f"node-{node}")
