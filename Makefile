@@ -171,7 +171,9 @@ bench: $(VENV)/.stamp-bench
 		--seconds 3 --warmup 1 --rounds 3 --json bench/results/etcd.json
 	$(BIN)/python bench/zookeeper.py --only setData-1x1,setData-64x8,getData-1x1,getData-64x8 --json bench/results/zookeeper.json
 	$(BIN)/python bench/client.py --only put,lock --rounds 1 --json bench/results/client.json
-	$(BIN)/python bench/failover.py --kills 10 --zookeeper-stops 2 --rolling 1 --loads moderate --json bench/results/failover.json
+	$(BIN)/python bench/failover.py --only processes --kills 10 --zookeeper-stops 2 --rolling 1 --loads moderate \
+		--json bench/results/failover.json
+	unshare --map-root-user $(BIN)/python bench/failover.py --only stalls locks --json bench/results/network-faults.json
 	@# The results are written even if a case misses its target, which makes the benchmark exit with an error.
 	-$(BIN)/python bench/objects.py --clients libraries --only one all transfer 'read strong' --json bench/results/objects.json
 	$(BIN)/python bench/objects.py --workflows --json bench/results/workflows.json

@@ -1,4 +1,7 @@
-"""Measures how long writes are unavailable after a leader failure and during a rolling restart.
+"""Measures how long clients wait after a process fails, during a rolling restart, and while packets are dropped.
+
+The part `processes`
+--------------------
 
 Quorate and ZooKeeper 3.8 each run three nodes on loopback with default settings, one system after the other so that
 they do not compete for CPU. `write_load.py` writes continuously through all nodes from a separate process. The
@@ -22,11 +25,23 @@ s. The gap is the longest time between two successful writes of one client.
 
 Targets: SIGKILL median < 300 ms and worst < 800 ms; SIGSTOP median < 600 ms; rolling restart with no failed write and a
 longest gap < 150 ms. A verdict is "unknown" if it is based on fewer than ten faults or node restarts.
+
+The parts `stalls` and `locks`
+------------------------------
+
+Quorate, etcd and ZooKeeper each run five nodes with default settings, on separate hosts in three zones. The hosts are
+network namespaces, so run as root or under `unshare --map-root-user`. `stalls` drops packets silently, and measures the
+longest gap between two successes of each client. `locks` silences the leader's zone while 40 clients in another zone
+hold locks. docs/operations/availability.md describes the faults.
+
+Targets: Quorate's Python clients stall for at most 3 s with a round trip of 1 ms between zones, and 5 s with 80 ms. No
+lock is lost, and no lock has two holders.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import itertools
 import logging
@@ -42,6 +57,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -57,7 +73,11 @@ from harness.cluster import (
     exit_on_error,
     wait_caught_up,
 )
+from network_faults import locks, stalls
+from network_faults.systems import ETCD_PORT, Etcd, Quorate, System, ZooKeeper
 
+PARTS = ("processes", "stalls", "locks")
+SYSTEMS: dict[str, type[System]] = {"quorate": Quorate, "etcd": Etcd, "zookeeper": ZooKeeper}
 NODES = 3
 LOADS = {"moderate": (32, 1, 0.02), "full": (64, 8, 0.0)}
 """The sessions, window size and pause in seconds of each background load."""
@@ -296,6 +316,8 @@ class FailoverResults(msgspec.Struct):
 
     faults: dict[str, list[FaultResult]] = {}
     rolling: dict[str, list[RollingRestartResult]] = {}
+    network_faults: list[stalls.StallResult] = []
+    zone_losses: dict[str, list[locks.ZoneLossResult]] = {}
 
 
 def format_verdict(value: float, target: float, faults: int) -> str:
@@ -378,6 +400,22 @@ def measure(
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run (default: all)")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS, help="the servers (default: all)")
+    parser.add_argument(
+        "--faults", nargs="+", choices=stalls.FAULTS, default=stalls.FAULTS, help="the network faults (default: all)"
+    )
+    parser.add_argument(
+        "--round-trips",
+        nargs="+",
+        type=float,
+        default=stalls.TARGETS_S,
+        metavar="MS",
+        help="between zones (default 1 80)",
+    )
+    parser.add_argument(
+        "--zone-losses", type=int, default=20, metavar="N", help="for `locks`, at the longest round trip (default 20)"
+    )
     parser.add_argument("--kills", type=int, default=30, help="SIGKILLs under each load (default 30)")
     parser.add_argument("--stops", type=int, help="SIGSTOPs under each load (default: as --kills)")
     parser.add_argument("--rolling", type=int, default=4, metavar="N", help="rolling restarts (default 4)")
@@ -395,33 +433,74 @@ def parse_arguments() -> argparse.Namespace:
         "--data", type=Path, help="parent of the data directories, to choose the disk (default: temporary)"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all results to this file")
-    parser.add_argument("--skip-zookeeper", action="store_true", help="only Quorate")
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.loads.split(",") if name not in LOADS]:
         parser.error(f"--loads {unknown[0]}: expected some of {', '.join(LOADS)}")
     return arguments
 
 
+def measure_processes(name: str, arguments: argparse.Namespace, results: FailoverResults) -> None:
+    """Run the part `processes` on Quorate or ZooKeeper."""
+    stops = arguments.kills if arguments.stops is None else arguments.stops
+    if name == "zookeeper":
+        stops = min(stops, arguments.zookeeper_stops)
+    with tempfile.TemporaryDirectory(prefix="bench-failover-", dir=arguments.data) as directory:
+        ensemble: Ensemble = QuorateNodes(Path(directory)) if name == "quorate" else ZooKeeperCluster(Path(directory))
+        with ensemble:
+            counts = {"SIGKILL": arguments.kills, "SIGSTOP": stops}
+            measure(ensemble, arguments.loads.split(","), counts, arguments.rolling, results)
+
+
+def measure_network(
+    kind: type[System], round_trip_ms: float, arguments: argparse.Namespace, results: FailoverResults
+) -> None:
+    """Run the parts `stalls` and `locks` on one system, as far as they were requested and apply to it."""
+    faults = arguments.faults if "stalls" in arguments.only else ()
+    has_locks = "locks" in arguments.only and ETCD_PORT in kind.ports and round_trip_ms == max(arguments.round_trips)
+    if not faults and not has_locks:
+        return
+    name = f"{kind.name} {round_trip_ms:g} ms"
+    with kind.running(round_trip_ms, arguments.data) as system:
+        for fault in faults:
+            measured = asyncio.run(stalls.measure_stalls(system, fault))
+            results.network_faults.append(stalls.StallResult(kind.name, round_trip_ms, fault, measured))
+            print(
+                f"{name} {fault}:", ", ".join(f"{client} {stall} s" for client, stall in measured.items()), flush=True
+            )
+        for _ in range(arguments.zone_losses if has_locks else 0):
+            results.zone_losses.setdefault(name, []).append(asyncio.run(locks.measure_zone_loss(system)))
+            print(locks.format_zone_losses(name, results.zone_losses[name]), flush=True)
+
+
+def format_tables(results: FailoverResults) -> Iterator[str]:
+    if results.faults:
+        yield "\n".join(format_fault_table(results.faults))
+    if results.rolling:
+        yield "\n".join(format_rolling_table(results.rolling))
+    if results.network_faults:
+        yield stalls.format_stall_table(results.network_faults)
+    yield from itertools.starmap(locks.format_zone_losses, results.zone_losses.items())
+
+
 def main() -> None:
     arguments = parse_arguments()
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
-    stops = arguments.kills if arguments.stops is None else arguments.stops
-    systems: list[tuple[Callable[[Path], Ensemble], int]] = [(QuorateNodes, stops)]
-    if not arguments.skip_zookeeper:
-        systems.append((ZooKeeperCluster, min(stops, arguments.zookeeper_stops)))
+    logging.getLogger("quorate").setLevel(logging.ERROR)
+    steps: list[Callable[[argparse.Namespace, FailoverResults], None]] = []
+    if "processes" in arguments.only:
+        steps += [partial(measure_processes, name) for name in arguments.systems if name != "etcd"]
+    # These steps come last, because they leave this thread in another network namespace.
+    for name, round_trip_ms in itertools.product(arguments.systems, arguments.round_trips):
+        steps.append(partial(measure_network, SYSTEMS[name], round_trip_ms))
     results = FailoverResults()
-    skip_message = ""
-    with tempfile.TemporaryDirectory(prefix="bench-failover-", dir=arguments.data) as directory:
-        for build, stops in systems:
-            try:
-                ensemble = build(Path(directory))
-            except MissingSoftwareError as error:
-                skip_message = f"comparison skipped: {error}"
-                continue
-            with ensemble:
-                counts = {"SIGKILL": arguments.kills, "SIGSTOP": stops}
-                measure(ensemble, arguments.loads.split(","), counts, arguments.rolling, results)
-    print("", *format_fault_table(results.faults), "", *format_rolling_table(results.rolling), skip_message, sep="\n")
+    skipped: set[str] = set()
+    for step in steps:
+        try:
+            step(arguments, results)
+        except MissingSoftwareError as error:
+            skipped.add(f"skipped: {error}")
+    for text in (*format_tables(results), *sorted(skipped)):
+        print(f"\n{text}")
     if arguments.json is not None:
         arguments.json.write_bytes(msgspec.json.format(msgspec.json.encode(results)))
 

@@ -261,7 +261,7 @@ initLimit=10
 syncLimit=5
 dataDir={data}
 clientPort={client_port}
-clientPortAddress=127.0.0.1
+clientPortAddress={client_host}
 admin.enableServer=false
 4lw.commands.whitelist=*
 maxClientCnxns=0
@@ -315,7 +315,8 @@ class ZooKeeperCluster:
         data_dir.mkdir(parents=True, exist_ok=True)
         (data_dir / "myid").write_text(f"{number}\n")
         settings = directory / "zoo.cfg"
-        settings.write_text(ZOO_CFG.format(data=data_dir, client_port=port) + (servers if len(self._ports) > 1 else ""))
+        common = ZOO_CFG.format(data=data_dir, client_host="127.0.0.1", client_port=port)
+        settings.write_text(common + (servers if len(self._ports) > 1 else ""))
         arguments = [
             str(self._java),
             "-cp",

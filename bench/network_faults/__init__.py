@@ -1,0 +1,1 @@
+"""The part of `failover.py` that runs five nodes on separate hosts, and silently drops packets between them."""
