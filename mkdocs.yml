@@ -143,6 +143,7 @@ nav:
       - operations/zookeeper-acls.md
       - operations/consul-acls.md
       - operations/monitor.md
+      - operations/availability.md
       - operations/service-levels.md
       - operations/doctor.md
       - operations/backup.md
