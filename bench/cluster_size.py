@@ -25,16 +25,13 @@ from random import Random
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import msgspec
-
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
-from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.machine import EPOCH_MS, Machine
 from quorate.lab.simulation.runtime.plan import LARGE_CLUSTER_CORE_NODES
 from quorate.lab.simulation.runtime.scheduler import Simulation
-from quorate.lab.simulation.workloads.objects.frontend import FramedServer, Reply, Request
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
+from quorate.net.http1.client import HttpClient
 from quorate.node.config.config import LimitsConfig, StorageConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.dispatcher import MessageDispatcher
@@ -42,6 +39,7 @@ from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.slots import key_slot
+from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 
@@ -83,7 +81,7 @@ def synchronize_clock(machine: Machine) -> None:
 def start_cluster(size: int) -> SimulatedCluster:
     """Return a cluster that is sharded and balanced, and whose cluster group is idle."""
     simulation, code, core = Simulation(), UserCode([Tally]), LARGE_CLUSTER_CORE_NODES
-    service = make_service(lambda: simulated_worker(code, ProcessBehavior()), FramedServer)
+    service = make_service(lambda: simulated_worker(code, ProcessBehavior()), HttpListener)
     settings = ClusterSettings(
         core,
         [service],
@@ -137,17 +135,17 @@ def choose_keys(cluster: SimulatedCluster) -> list[str]:
 
 async def send_calls(machine: Machine, address: str, keys: Sequence[str], rate: float) -> None:
     """Call the objects in turn at a fixed rate. Any failure ends the benchmark."""
-    random = Random(address)
+    random, (host, port) = Random(address), address.split(":")
+    client = HttpClient(host, int(port))  # `AsyncObjects` would send each call to its leader.
 
     async def call(key: str) -> None:
         await asyncio.sleep(random.random() / rate)
-        request = Request(
-            "increment", b"{}", key, make_request_id(machine.wall_ms(), random.getrandbits(64)), kind="tally"
-        )
-        reply = msgspec.msgpack.decode(await client.call(msgspec.msgpack.encode(request)), type=Reply)
-        assert reply.problem is None, reply.problem
+        request_id = make_request_id(machine.wall_ms(), random.getrandbits(64))
+        headers = {"content-type": "application/json", "idempotency-key": request_id, "quorate-attempt": "1"}
+        response = await client.request("POST", f"/tally/{key}/increment", headers, b"{}")
+        assert response.status == 200, response.body
 
-    async with StateMachineClient([address], random) as client, asyncio.TaskGroup() as calls:
+    async with asyncio.TaskGroup() as calls:
         for key in itertools.cycle(keys):
             calls.create_task(call(key))
             await asyncio.sleep(1 / rate)

@@ -161,6 +161,9 @@ class SimulatedCluster:
         listen = ListenConfig(
             Address(host, PEER_PORT), Address(host, ADMIN_PORT), {"zookeeper": Address(host, CLIENT_PORT)}
         )
+        services = zip(self.settings.services, self.service_groups, strict=True)
+        # Clients of objects discover the other nodes, and send each request to its shard's leader.
+        advertise = {each.name: f"{host}:{client_port(group)}" for each, group in services if each.name == "objects"}
         return NodeConfig(
             "simulated",
             node,
@@ -169,6 +172,7 @@ class SimulatedCluster:
             listen,
             protocol=self.settings.protocol,
             join=node not in self.initial_members or None,
+            advertise=advertise,
             limits=self.settings.limits,
             storage=self.settings.storage,
             placement=self._placement(node),

@@ -24,6 +24,7 @@ from quorate.node.replication.snapshotter import SnapshotError
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.api import ClusterChangeError
 from quorate.services.common.shard_map import ShardId, ShardMap
+from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.store import ObjectsStore
 
 RETRY_INTERVAL_S: Final = 0.3
@@ -189,6 +190,18 @@ class ShardOperator:
                 if leftover := find_leftover(group.store, shard_map):
                     return f"shard {shard} on node {node} {leftover}"
         return ""
+
+
+def resume_activities(cluster: SimulatedCluster, random: Random) -> None:
+    """Ask a random node to resume the outbound requests and activities that a restore or a recovery has paused."""
+
+    def request() -> None:
+        node = random.choice(cluster.all_node_ids)
+        for hosted in cluster.nodes[node].routers() if node in cluster.nodes and node not in cluster.starting else ():
+            assert isinstance(hosted.router, ObjectsRouter)
+            cluster.simulation.start(cluster.machine(node), hosted.router.enable_outbound(), "resume")
+
+    cluster.simulation.after(0.0, request)  # The caller may be running on another machine.
 
 
 def _age(shard_map: ShardMap) -> tuple[int, int]:

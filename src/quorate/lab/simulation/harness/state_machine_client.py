@@ -68,11 +68,6 @@ class StateMachineClient:
             raise OutcomeUnknown("the server does not know whether the command was applied")
         return result
 
-    def switch_server(self) -> None:
-        """Send the following commands to the next server."""
-        if self._connection is not None:
-            self._retire_connection(self._connection)
-
     def close(self) -> None:
         """Abort the connection. Calls in flight on it raise `OutcomeUnknown`."""
         if self._connection is not None:

@@ -31,6 +31,8 @@ class RecoveryLosses:
     def __init__(self) -> None:
         self.first_indexes: dict[ShardId, list[int]] = {}
         """The first log index of each epoch of each recovered shard."""
+        self.request_bodies: dict[bytes, bytes] = {}
+        """The body of each write, by its idempotency key. A cached result has only the key."""
         self._times_s: dict[bytes, list[float]] = {}
         """When each object was affected, by row key."""
         self._differences: list[tuple[bytes, bytes]] = []
@@ -47,7 +49,9 @@ class RecoveryLosses:
             self._times_s.setdefault(key, []).append(now_s)
             self._differences.append((before, after))
         results = self._compare(latest, latest.results.rows, kept.results.rows, lambda _, row: cached_result_slot(row))
-        self._differences += [(key, b"") for key, _, _ in results]
+        for key, _, _ in results:
+            bodies = [body for request_key, body in self.request_bodies.items() if request_key in key]
+            self._differences.append((b"".join([key, *bodies]), b""))
         tasks = self._compare(latest, latest.tasks.rows, kept.tasks.rows, lambda _, row: task_row_slot(row))
         self._differences += [(before, after) for _, before, after in tasks]
         lost_decisions = differing_decisions(latest, kept)

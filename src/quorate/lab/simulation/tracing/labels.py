@@ -138,6 +138,13 @@ def _reply_label(body: bytes) -> str:
     return f"reply #{xid} zxid {zxid}" + (f" error {error}" if error else "")
 
 
+def describe_http(data: bytes, from_client: bool) -> str:
+    """Return a short trace label: the request line, or the status and the start of the body."""
+    head, _, body = data.partition(b"\r\n\r\n")
+    line = head.partition(b"\r\n")[0].replace(b"HTTP/1.1", b"").strip()
+    return (line + b" " + body[:60]).decode("ascii", "replace").replace("\n", " ").strip()
+
+
 def describe_http2(data: bytes) -> str:
     """Label HTTP/2 frames with their type and stream, and DATA frames also with their length.
 

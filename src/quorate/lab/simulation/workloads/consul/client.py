@@ -142,10 +142,3 @@ def kv_operation(verb: str, key: str, value: str | None = None, **fields: object
 
 def value_of(entry: dict[str, Any]) -> str:
     return b64decode(entry["Value"] or "").decode()
-
-
-def describe_http(data: bytes, from_client: bool) -> str:
-    """Return a short trace label: the request line, or the status and the start of the body."""
-    head, _, body = data.partition(b"\r\n\r\n")
-    line = head.partition(b"\r\n")[0].replace(b"HTTP/1.1", b"").strip()
-    return (line + b" " + body[:60]).decode("ascii", "replace").replace("\n", " ").strip()

@@ -12,6 +12,7 @@ from quorate.lab.checking.models import KV
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.operator import members_of
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.tracing.labels import describe_http
 from quorate.lab.simulation.workloads.consul.agent_checker import NODE_NAMES, AgentChecker
 from quorate.lab.simulation.workloads.consul.agents import (
     change_agent_node,
@@ -22,7 +23,7 @@ from quorate.lab.simulation.workloads.consul.agents import (
 from quorate.lab.simulation.workloads.consul.aliases import find_stale_alias, use_alias
 from quorate.lab.simulation.workloads.consul.catalog_transactions import use_catalog_transaction
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory
-from quorate.lab.simulation.workloads.consul.client import WorkloadClient, describe_http
+from quorate.lab.simulation.workloads.consul.client import WorkloadClient
 from quorate.lab.simulation.workloads.consul.heartbeats import send_heartbeats
 from quorate.lab.simulation.workloads.consul.locks import LOCK_PREFIX, fail_bound_check, use_lock, use_session
 from quorate.lab.simulation.workloads.consul.observed_store import make_observed_consul

@@ -24,7 +24,6 @@ from quorate.errors import ObjectError
 from quorate.lab.simulation.workloads.objects.worker_process import current_process
 from quorate.objects.model.eventual_object import EventualObject
 
-BOARD: Final = "board"
 MARK_COUNT: Final = 56
 """The number of writes to one board, which keeps its counters within 64 bits."""
 _DECREMENTS: Final = sum(1 << mark for mark in range(0, MARK_COUNT, 3))

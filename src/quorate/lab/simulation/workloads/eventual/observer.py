@@ -40,7 +40,6 @@ from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
 from quorate.lab.simulation.runtime.plan import Plan
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.eventual.fixtures import Board, Receipt, View, marks_of
-from quorate.lab.simulation.workloads.eventual.frontend import EventualRequest, EventualServer
 from quorate.lab.simulation.workloads.eventual.history import (
     ALL_PLACES,
     DataDirectory,
@@ -50,11 +49,11 @@ from quorate.lab.simulation.workloads.eventual.history import (
     ReplicaSet,
     RequestRecord,
 )
-from quorate.lab.simulation.workloads.objects.frontend import LIST
 from quorate.lab.simulation.workloads.objects.releases import load_release
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
+from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
@@ -62,13 +61,17 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.messages import Body, Envelope, FetchedObjects, SpanDescriptions
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, Patch, SetIdentity, Update, decode_record
-from quorate.services.objects.eventual.requests import EventualResult, Replicas
+from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.objects.http.eventual import EventualRoutes
+from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_slot, parse_object_key
 from quorate.services.sharded import RouterHost
 
 POLL_INTERVAL_S: Final = 0.1
+MIN_LOCAL_TIMEOUT_S: Final = 1.0
+"""A healthy replica may fail a request with a shorter timeout, such as a late retry."""
 SNAPSHOT_CHECK_PROBABILITY: Final = 0.05
 LOSS_RATES: Final = (0.0, 0.02, 0.1)
 DELAY_RATES: Final = (0.0, 0.1, 0.4)
@@ -205,20 +208,18 @@ class ClusterObserver:
         if _contents(copy) != _contents(replica.table):
             self.fail("snapshot", f"a snapshot of node {replica.node_id} does not recreate its table", replica.node_id)
 
-    def check_copies(self, request: EventualRequest, written: int, started_s: float, node: NodeId) -> None:
+    def check_copies(self, request: RequestRecord, started_s: float, node: NodeId) -> None:
         """Check that enough nodes have an acknowledged write, unless one has lost its directory in the meantime."""
-        write = self.last_writes.get((request.key, written))
+        write = self.last_writes.get((request.key, request.written))
         if write is None or self.last_wipe_s >= started_s:
             return
         count = sum(write[1] in replica.table.context_of(write[0]) for replica in self.replicas.values())
-        if count < self.history.min_copies(self.history.requests[request.id], self.world.simulation.now_s):
-            self.fail("quorum", f"{self.history.requests[request.id]} succeeded on only {count} replicas", node)
+        if count < self.history.min_copies(request, self.world.simulation.now_s):
+            self.fail("quorum", f"{request} succeeded on only {count} replicas", node)
         running = [replica for replica in self.replicas.values() if replica.machine.alive]
         versions = tuple(map(max, zip(*[replica.versions() for replica in running], strict=True)))
         incarnations = frozenset(name for replica in running for name in replica.incarnations().values())
-        self._quorum_writes[write[0]] = _QuorumWrite(
-            self.history.requests[request.id], write[1], versions, incarnations
-        )
+        self._quorum_writes[write[0]] = _QuorumWrite(request, write[1], versions, incarnations)
 
     def _check_counted_slots(self, replica: ObservedReplica) -> None:
         """Check that a voter of a later replica set has the earlier quorum writes, unless a member has left since."""
@@ -336,16 +337,15 @@ class ObservedReplica:
         self._delayed: dict[tuple[NodeId, bytes], None] = {}
         behavior = ProcessBehavior(0.002, 0.002, has_true_time=False, on_report=self._on_execution)
         worker = simulated_worker(load_release((), Board), behavior)
-        self.router: Final = ObjectsRouter(cast(RouterHost, self), config, worker, self._create_server, ObjectsConfig())
+        self.router: Final = ObjectsRouter(
+            cast(RouterHost, self), config, worker, partial(_ObservedListener, self), ObjectsConfig()
+        )
         self.table: Final = self.router.eventual.table
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._host, name)
 
-    def _create_server(self, router: ObjectsRouter, config: FrontendConfig) -> EventualServer:
-        return EventualServer(self._on_start, self._on_request, router, config)
-
-    def _on_start(self) -> None:
+    def on_start(self) -> None:
         """Begin to observe the loaded table. The first record may precede the start of the listener."""
         if self._observer.replicas.get(self.node_id) is self:
             return
@@ -397,33 +397,47 @@ class ObservedReplica:
 
     # --- requests ----------------------------------------------------------------------------
 
-    def _on_request(self, request: EventualRequest) -> Callable[[EventualResult], None]:
+    def observe_request(
+        self, key: str, call: Call | None, options: EventualOptions, on_result: Callable[[EventualResult], None]
+    ) -> Callable[[EventualResult], None]:
+        """Return a callback that checks the result of a call or a deletion, and then passes it on."""
         self.sample()
-        return partial(self._on_result, request, self.machine.true_s())
+        started_s = self.machine.true_s()
 
-    def _on_result(self, request: EventualRequest, started_s: float, result: EventualResult) -> None:
-        self.sample()
-        if request.name == LIST:
-            stats = self.router.stats()
-            for name in stats.keys() & COUNTED_STATS.keys():
-                self._coverage[COUNTED_STATS[name]] += stats[name] - self._counted[name]
-                self._counted[name] = stats[name]
-            return
-        replicas, problem = self.replicas_of(key_slot(request.key)), result.problem
-        is_local = request.options.replicas is Replicas.ONE and not request.options.required
-        written = self._observer.history.requests[request.id].written if problem is None else 0
-        if any(key == request.key and marks & written for key, marks in self._unsynced):
+        def check(result: EventualResult) -> None:
+            self.sample()
+            if call is not None and call.method and result.problem is None:
+                self._check_write(self._observer.history.requests[msgspec.json.decode(call.arguments)["id"]], started_s)
+            self._check_availability(key, options, started_s, result)
+            on_result(result)
+
+        return check
+
+    def count_repairs(self) -> None:
+        stats = self.router.stats()
+        for name in stats.keys() & COUNTED_STATS.keys():
+            self._coverage[COUNTED_STATS[name]] += stats[name] - self._counted[name]
+            self._counted[name] = stats[name]
+
+    def _check_write(self, request: RequestRecord, started_s: float) -> None:
+        if any(key == request.key and marks & request.written for key, marks in self._unsynced):
             text = f"node {self.node_id} acknowledged request {request.id} before syncing it"
             self._observer.fail("durability", text, self.node_id)
-        if written and request.options.replicas is not Replicas.ONE:
-            self._observer.check_copies(request, written, started_s, self.node_id)
+        if request.written and request.replicas is not Replicas.ONE:
+            self._observer.check_copies(request, started_s, self.node_id)
+
+    def _check_availability(self, key: str, options: EventualOptions, started_s: float, result: EventualResult) -> None:
+        replicas, problem = self.replicas_of(key_slot(key)), result.problem
+        is_local = (
+            options.replicas is Replicas.ONE and not options.required and options.timeout_s >= MIN_LOCAL_TIMEOUT_S
+        )
         if self.node_id not in replicas:
             self._coverage["requests forwarded"] += problem is None
         elif problem is None or problem.code == "object_error":
             is_isolated = [node for node in replicas if self._host.is_connected(node)] == [self.node_id]
             self._coverage["requests on isolated replicas"] += is_isolated
         elif is_local and max(self._impaired_s, self.machine.paused_until_s) < started_s:
-            text = f"node {self.node_id} is a healthy replica, but request {request.id} failed with {problem}"
+            text = f"node {self.node_id} is a healthy replica, but a request for {key} failed with {problem}"
             self._observer.fail("availability", text, self.node_id)
 
     def _execution(self, key: str, receipt: Receipt) -> Execution:
@@ -479,7 +493,7 @@ class ObservedReplica:
 
     def append(self, record: bytes) -> None:
         self._host.local_log.append(record)
-        self._on_start()
+        self.on_start()
         decoded, now_s = decode_record(record), self.machine.true_s()
         self.directory.last_seen_s = now_s
         if isinstance(decoded, Update):
@@ -558,3 +572,43 @@ class ObservedReplica:
         self._unsynced.popleft()
         self._observer.check_dots(self.node_id, delta.key, delta.state, is_durable=True)
         self._observer.record_removals(delta, last_dot)
+
+
+class _ObservedListener(HttpListener):
+    """The production listener, whose requests for boards pass an `ObservedReplica` on their way to the router."""
+
+    def __init__(self, replica: ObservedReplica, router: ObjectsRouter, config: FrontendConfig) -> None:
+        super().__init__(router, config)
+        self._replica = replica
+        self._eventual = EventualRoutes(_ObservedExecutor(replica, router))
+
+    async def start(self) -> None:
+        self._replica.on_start()
+        await super().start()
+
+
+class _ObservedExecutor:
+    """The `EventualHost` and `EventualExecutor` of an `_ObservedListener`."""
+
+    def __init__(self, replica: ObservedReplica, router: ObjectsRouter) -> None:
+        self.eventual: Final = self
+        self.locator: Final = router.locator
+        self._replica: Final = replica
+        self._real: Final = router.eventual
+
+    def submit_call(
+        self, target: ObjectName, call: Call, options: EventualOptions, on_result: Callable[[EventualResult], None]
+    ) -> None:
+        self._real.submit_call(
+            target, call, options, self._replica.observe_request(target.key, call, options, on_result)
+        )
+
+    def submit_delete(
+        self, target: ObjectName, options: EventualOptions, on_result: Callable[[EventualResult], None]
+    ) -> None:
+        self._real.submit_delete(target, options, self._replica.observe_request(target.key, None, options, on_result))
+
+    async def list(self, type_name: str, after_key: str, limit: int, options: EventualOptions) -> EventualPage:
+        self._replica.sample()
+        self._replica.count_repairs()
+        return await self._real.list(type_name, after_key, limit, options)

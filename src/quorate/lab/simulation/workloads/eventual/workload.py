@@ -7,10 +7,10 @@ from functools import partial
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.simulation.harness.framed_wire import describe
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.violation import Violation
+from quorate.lab.simulation.tracing.labels import describe_http
 from quorate.lab.simulation.workloads.eventual.client import run_client
 from quorate.lab.simulation.workloads.eventual.history import EventualHistory
 from quorate.lab.simulation.workloads.eventual.observer import ClusterObserver
@@ -58,7 +58,7 @@ def _create_scenario(workload: Workload) -> Scenario:
 EVENTUAL: Final = SimulatedService(
     "objects",
     _make_service,
-    describe,
+    describe_http,
     _create_scenario,
     required_coverage=(
         *(f"{kind} at level {level}" for kind in ("writes", "reads") for level in ("one", "quorum", "all")),

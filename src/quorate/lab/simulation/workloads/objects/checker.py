@@ -12,7 +12,9 @@ from quorate.lab.simulation.invariants.losses import RecoveryLosses
 from quorate.lab.simulation.workloads.objects.chores import ChoreHistory
 from quorate.lab.simulation.workloads.objects.deletion_checker import DeletionHistory
 from quorate.lab.simulation.workloads.objects.journals import JournalHistory
+from quorate.lab.simulation.workloads.objects.releases import load_release, new_methods
 from quorate.lab.simulation.workloads.objects.workflows.checker import WorkflowHistory
+from quorate.objects.model.loader import UserCode
 
 CELL: Final = "cell"
 FOLLOW_UP_PREFIX: Final = "then-"
@@ -58,12 +60,19 @@ class ObjectsHistory:
         self.chores = ChoreHistory()
         self.workflows = WorkflowHistory()
         self.finished_clients = 0
-        self.new_methods: Callable[[], list[str]] = list
-        """Returns the methods that rollouts have added, as soon as one node serves them."""
+        self.served_release: Callable[[], tuple[str, ...]] = tuple
+        """Returns the newest release, as soon as one node serves it."""
         self.may_lose_code: Callable[[], bool] = bool
-        """Returns whether such a method may be unknown again for a while, because that node may have left."""
+        """Returns whether one of its methods may be unknown again for a while, because that node may have left."""
         self._observed: dict[str, list[tuple[float, int]]] = {}
         """For each `lineage`, the (time, version) pairs at which any client first observed a newer version."""
+
+    def served_code(self) -> UserCode:
+        return load_release(self.served_release())
+
+    def new_methods(self) -> list[str]:
+        """Return the methods that rollouts have added."""
+        return new_methods(self.served_release())
 
     def lineage(self, key: str, time_s: float) -> str:
         """Return a name for a cell as of this time, which changes when a shard recovery rolls the cell back."""

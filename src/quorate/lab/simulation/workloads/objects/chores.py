@@ -21,7 +21,6 @@ from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
 from quorate.objects.protocol.task_info import TaskInfo
 
-CHORE_LOG: Final = "chore_log"
 CHORE_KEYS: Final = ("u", "v", "w")
 FAILURE_PROBABILITY: Final = 0.6
 

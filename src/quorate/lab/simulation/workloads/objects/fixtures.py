@@ -81,6 +81,10 @@ class CellBase(Object):
         return len(self._log())
 
 
+class Cell(CellBase):
+    """A cell as the clients know it, with the fields and methods that all releases have."""
+
+
 async def _get_cell(t: Transaction, key: str) -> CellBase:
     """Read a cell as the class of this node's release."""
     cell: CellBase = await t.get(current_process().code.object_types["cell"].cls, key)

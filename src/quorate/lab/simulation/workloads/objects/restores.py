@@ -19,22 +19,16 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
-from quorate.lab.simulation.harness.shard_operator import SavedBackup
-from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
+from quorate.lab.simulation.harness.shard_operator import SavedBackup, resume_activities
 from quorate.lab.simulation.harness.workload import Workload
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.lab.simulation.runtime.scheduler import Simulation, UnhandledError
 from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
-from quorate.lab.simulation.workloads.objects.client import (
-    CALL_TIMEOUT_S,
-    HISTORY_KEY,
-    RETRY_DELAY_S,
-    call_until_done,
-    read_log,
-)
+from quorate.lab.simulation.workloads.objects.client import HISTORY_KEY, read_log
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.lab.simulation.workloads.objects.workflows.client import find_workflow_violation
 from quorate.node.disaster_recovery import RecoveryError, RecoveryOptions, inspect_backup, restore_backup
 from quorate.services.sharded import ShardedService
@@ -131,7 +125,7 @@ class _RestoredCluster:
             try:
                 async with (
                     asyncio.timeout(TIMEOUT_S),
-                    StateMachineClient(self._cluster.client_addresses(), self._random, CALL_TIMEOUT_S) as client,
+                    SimulatedObjects(self._cluster.client_addresses(), self._random) as client,
                 ):
                     while True:
                         logs = {key: await read_log(client, key) for key in cells}
@@ -151,11 +145,12 @@ class _RestoredCluster:
             machine.wall_offset_ms += max(time_ms - machine.wall_ms(), 0)
 
         async def finish() -> list[tuple[str, str]]:
-            async with StateMachineClient(self._cluster.client_addresses(), self._random, CALL_TIMEOUT_S) as client:
-                found = await find_workflow_violation(workflows, history.losses, partial(call_until_done, client))
+            async with SimulatedObjects(self._cluster.client_addresses(), self._random) as client:
+                found = await find_workflow_violation(workflows, history.losses, client)
             return [found] if found else []
 
         self._checker.on_report, workflows.advance_clocks = workflows.on_attempt, advance_clock
+        workflows.resume_activities = partial(resume_activities, self._cluster, self._random)
         return self._simulation.run(self._simulation.boot(client_host(2)), asyncio.wait_for(finish(), TIMEOUT_S))
 
     def close(self) -> None:

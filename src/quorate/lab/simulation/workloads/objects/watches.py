@@ -7,19 +7,21 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
-
-from quorate.errors import OutcomeUnknown, Refused
-from quorate.lab.simulation.harness.state_machine_client import StateMachineClient
+from quorate.client.objects.watch import AsyncObjectWatch
+from quorate.errors import QuorateError, Unavailable
 from quorate.lab.simulation.harness.workload import Client, ClientWorld
 from quorate.lab.simulation.workloads.objects.checker import CELL
-from quorate.lab.simulation.workloads.objects.client import RETRY_DELAY_S, get_history
-from quorate.lab.simulation.workloads.objects.fixtures import LOG_FIELD
-from quorate.lab.simulation.workloads.objects.frontend import HEARTBEAT_S, WATCH, Reply, Request
+from quorate.lab.simulation.workloads.objects.client import get_history
+from quorate.lab.simulation.workloads.objects.fixtures import Cell
+from quorate.lab.simulation.workloads.objects.transport import RETRY_DELAY_S, connect
 from quorate.services.objects.routing.watches import POLL_TIMEOUT_S, READ_TIMEOUT_S
 
-MAX_STALE_HEARTBEATS: Final = 2 * (POLL_TIMEOUT_S + READ_TIMEOUT_S) / HEARTBEAT_S
-"""A write may just miss one poll and one read. The check counts heartbeats and not time, because nodes get paused."""
+TIMEOUT_S: Final = 2.0
+WAIT_S: Final = 1.0
+FAILOVER_S: Final = 10.0
+"""The time within which the client notices a silent node, and either finds another or reports an outage."""
+MAX_STALE_WAITS: Final = (2 * (POLL_TIMEOUT_S + READ_TIMEOUT_S) + FAILOVER_S) / WAIT_S
+"""A write may just miss one poll and one read. The check counts waits and not time, because clients get paused."""
 RECONNECT_PROBABILITY: Final = 0.03
 WATCHING_CLIENTS: Final = 3
 
@@ -34,42 +36,43 @@ async def run_with_watch(client: Client, cells: Sequence[str], world: ClientWorl
 
 async def _keep_watching(cells: Sequence[str], world: ClientWorld) -> None:
     while not world.stopping:
-        async with StateMachineClient(world.servers, world.random, READ_TIMEOUT_S + HEARTBEAT_S) as client:
-            with contextlib.suppress(Refused, OutcomeUnknown):
-                await _check_stream(client, world.random.choice(cells), world)
+        key = world.random.choice(cells)
+        async with connect(world, timeout=TIMEOUT_S) as objects, objects.watch(Cell, key) as watch:
+            try:
+                await _check_watch(watch, key, world)
+            except Unavailable:
+                world.coverage["watches interrupted"] += 1
+            except QuorateError as error:
+                world.fail("watch", f"the watch of {key} ended with a final error: {error}")
         await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def _check_stream(client: StateMachineClient, key: str, world: ClientWorld) -> None:
-    """Follow one stream. It ends voluntarily only when it has the newest version that any client has observed."""
+async def _check_watch(watch: AsyncObjectWatch[Cell], key: str, world: ClientWorld) -> None:
+    """Follow one watch. It ends voluntarily only when it has the newest version that any client has observed."""
     history, started_s = get_history(world), world.now_s()
     lineage = history.lineage(key, started_s)
-    # This includes the versions of earlier streams, so the check also covers a watch that resumes on another node.
+    # This includes the versions of earlier watches, which usually had other nodes.
     version = history.latest_observed_version(lineage, started_s)
-    revision, stale_heartbeats = -1, 0
+    revision, stale_waits = -1, 0
     while True:
-        request = Request(WATCH, b"", key, again=revision >= 0)
-        reply = msgspec.msgpack.decode(await client.call(msgspec.msgpack.encode(request)), type=Reply)
-        if reply.problem is not None:
-            if reply.problem.code != "unavailable":
-                world.fail("watch", f"the watch of {key} ended with a final error: {reply.problem.message}")
-            world.coverage["watches interrupted"] += 1
-            return
+        cell = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_S):
+                cell = await anext(watch)
         if history.losses.is_affected_after(CELL, key, started_s):
             return
-        if reply.result:
-            fields = msgspec.json.decode(reply.result)
-            new = next(len(fields[name]) for name in fields if name.startswith(LOG_FIELD)), reply.revision
+        if cell is not None:
+            new = cell.size, cell.revision
             if new[0] < version or new[1] <= revision:
                 world.fail("watch order", f"(version, revision) of {key} went from {version, revision} to {new}")
                 return
-            (version, revision), stale_heartbeats = new, 0
+            (version, revision), stale_waits = new, 0
             history.record_versions(world.now_s(), {lineage: version})
             world.coverage["watched states"] += 1
         if version < (latest := history.latest_observed_version(lineage, world.now_s())):
-            stale_heartbeats += not reply.result
-            if stale_heartbeats > MAX_STALE_HEARTBEATS:
+            stale_waits += cell is None and revision >= 0
+            if stale_waits > MAX_STALE_WAITS:
                 world.fail("stale watch", f"the watch of {key} stays at version {version} instead of {latest}")
                 return
-        elif (world.stopping and not reply.result) or world.random.random() < RECONNECT_PROBABILITY:
+        elif (world.stopping and cell is None) or world.random.random() < RECONNECT_PROBABILITY:
             return

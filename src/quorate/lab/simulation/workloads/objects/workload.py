@@ -5,20 +5,21 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import partial
+from random import Random
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
-from quorate.lab.simulation.harness.framed_wire import describe
 from quorate.lab.simulation.harness.release_operator import COVERAGE_KEYS, HANDED_OVER_KEY, INDEX_KEYS
+from quorate.lab.simulation.harness.shard_operator import resume_activities
 from quorate.lab.simulation.harness.workload import Scenario, SimulatedService, Workload
 from quorate.lab.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.loop import SimulatedLoop
+from quorate.lab.simulation.tracing.labels import describe_http
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.client import HISTORY_KEY, WorkloadClient, check_final_state, run_client
-from quorate.lab.simulation.workloads.objects.frontend import FramedServer
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
-from quorate.lab.simulation.workloads.objects.releases import load_release, new_methods
+from quorate.lab.simulation.workloads.objects.releases import load_release
 from quorate.lab.simulation.workloads.objects.restores import find_restore_violations
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
 from quorate.lab.simulation.workloads.objects.watches import run_with_watch
@@ -26,6 +27,7 @@ from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehav
 from quorate.lab.simulation.workloads.objects.workflows.checker import WORKFLOW_COVERAGE
 from quorate.lab.simulation.workloads.objects.workflows.fixtures import serve_post
 from quorate.objects.model.loader import UserCode
+from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
 
@@ -50,7 +52,7 @@ def _load_code() -> UserCode:
 def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
     """Return the objects frontend and store, with the production worker in simulated processes."""
     behavior = replace(PROCESS_BEHAVIOR, on_report=lambda attempt: checker.on_report(attempt))
-    service = make_service(lambda: simulated_worker(_load_code(), behavior, serve_post), FramedServer)
+    service = make_service(lambda: simulated_worker(_load_code(), behavior, serve_post), HttpListener)
     return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
 
 
@@ -62,8 +64,9 @@ def _create_scenario(workload: Workload) -> Scenario:
     workload.checker.on_report = history.workflows.on_attempt
     if (world := workload.world) is not None:
         history.workflows.advance_clocks = world.shards.synchronize_clocks
+        history.workflows.resume_activities = partial(resume_activities, world.cluster, Random(f"{plan.seed}/resume"))
         history.losses = world.shards.invariants.losses
-        history.new_methods = lambda: new_methods(world.cluster.served_release)
+        history.served_release = lambda: world.cluster.served_release
         loss_times_s = [injection.at_s for injection in plan.injections if injection.fault in CODE_LOSING_FAULTS]
         history.may_lose_code = lambda: any(at_s <= world.simulation.now_s for at_s in loss_times_s)
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
@@ -75,13 +78,13 @@ def _create_scenario(workload: Workload) -> Scenario:
 OBJECTS: Final = SimulatedService(
     "objects",
     _make_observed_objects,
-    describe,
+    describe_http,
     _create_scenario,
     required_coverage=(
         *WORKFLOW_COVERAGE,
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
-        *("watched states", "watches interrupted"),
+        *("watched states", "watches interrupted", "requests batched"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
         *("dead letters retried", "tasks cancelled", "request ids replaced", *COVERAGE_KEYS.values(), HANDED_OVER_KEY),
         *("queries", "queries refused during a backfill", *INDEX_KEYS),

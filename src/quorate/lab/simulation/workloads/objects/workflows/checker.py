@@ -68,6 +68,8 @@ class WorkflowHistory:
         self.coverage: Counter[str] = Counter()
         self.advance_clocks: Callable[[int], None] = lambda time_ms: None
         """Advances the clocks of all nodes to at least this time."""
+        self.resume_activities: Callable[[], None] = lambda: None
+        """Lets an operator try to resume the activities that a restore or a shard recovery has paused."""
         self._running: list[ExternalAttempt] = []
         self._over_limit: set[str] = set()
         self._is_restored = False

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
-import msgspec
-
 from quorate.lab.simulation.invariants.losses import RecoveryLosses
-from quorate.lab.simulation.workloads.objects.frontend import RESUME, TASKS, Reply, Request, list_tasks
+from quorate.lab.simulation.workloads.objects.transport import SimulatedObjects, until_done
 from quorate.lab.simulation.workloads.objects.workflows.checker import FinalState, WorkflowHistory, WorkflowRecord
 from quorate.lab.simulation.workloads.objects.workflows.fixtures import (
     CALLBACK_KINDS,
@@ -19,42 +18,45 @@ from quorate.lab.simulation.workloads.objects.workflows.fixtures import (
     TICK_KINDS,
     WORKFLOW,
     Event,
+    Workflow,
     WorkflowPlan,
+    delete_workflow,
+    stop_workflow,
     witness_of,
 )
+from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.task_info import TaskInfo
-from quorate.services.api import ConsistencyLevel
 
 POLL_INTERVAL_S: Final = 0.25
 TIMEOUT_S: Final = 35.0
 """The time within which all workflows must finish after the last fault."""
 _KEY_PREFIX: Final = "flow"
-_encode: Final = msgspec.json.encode
 
 
 class WorkflowClient:
     """The requests with which one client session starts workflows, and cancels, replaces or deletes some of them."""
 
     def __init__(
-        self, history: WorkflowHistory, random: Random, write: Callable[[Request], Awaitable[Reply | None]]
+        self, history: WorkflowHistory, random: Random, objects: SimulatedObjects, write: Callable[..., Awaitable[bool]]
     ) -> None:
-        """`write` sends a request with retries, and returns None unless it is known to have been executed."""
+        """`write` calls a method of `objects`, and returns whether the request is known to have been executed."""
         self._history: Final = history
         self._random: Final = random
+        self._objects: Final = objects
         self._write: Final = write
         self._undisturbed: str | None = None
 
-    async def step(self, new_methods: Sequence[str]) -> None:
-        """Start a workflow, or disturb the previous one. Each of `new_methods` was released with an activity."""
+    async def step(self, code: UserCode) -> None:
+        """Start a workflow with the newest activity of `code`, or disturb the previous workflow."""
         if self._undisturbed is None:
-            await self._start(new_methods)
+            await self._start(code)
             if self._random.random() < 0.5:
                 return
         key, self._undisturbed = self._undisturbed, None
         if key is not None and self._random.random() < 0.5:
             await self._disturb(key)
 
-    async def _start(self, new_methods: Sequence[str]) -> None:
+    async def _start(self, code: UserCode) -> None:
         random, key = self._random, f"{_KEY_PREFIX}{len(self._history.records)}"
         kind = random.choice(TICK_KINDS if random.random() < 0.2 else ("activity", *CALLBACK_KINDS))
         is_cron = kind in TICK_KINDS or random.random() < 0.1
@@ -62,25 +64,25 @@ class WorkflowClient:
         self._history.records[key] = WorkflowRecord(plan)
         is_deleted = random.random() < 0.1
         if is_deleted or kind == "marked tick" or random.random() < 0.5:
-            name = "_".join(["start_workflow", *new_methods[-1:]])
-            request = Request(name, _encode({"key": key, "plan": plan, "is_deleted": is_deleted}), kind=WORKFLOW)
+            *_, start = (each.run for name, each in code.transactions.items() if name.startswith("start_workflow"))
+            has_started = await self._write(self._objects.run, start, key, plan, is_deleted)
         else:
-            request = Request("start", _encode({"plan": plan}), key, kind=WORKFLOW)
-        if await self._write(request) is not None and not is_deleted:
+            has_started = await self._write(self._objects.call, Workflow.start, key, plan)
+        if has_started and not is_deleted:
             self._undisturbed = key
 
     async def _disturb(self, key: str) -> None:
-        random, arguments = self._random, _encode({"key": key})
+        random, objects = self._random, self._objects
         if random.random() < 0.6:
-            await self._write(Request("delete_workflow", arguments))
+            await self._write(objects.run, delete_workflow, key)
             if random.random() < 0.5:
-                await self._write(Request("reopen", b"{}", key, kind=WORKFLOW))
+                await self._write(objects.call, Workflow.reopen, key)
         elif self._history.records[key].plan.kind == "marked tick" or random.random() < 0.3:
-            await self._write(Request("stop_workflow", arguments))
+            await self._write(objects.run, stop_workflow, key)
         else:
-            await self._write(Request(random.choice(["cancel", "replace"]), b"{}", key, kind=WORKFLOW))
+            await self._write(objects.call, random.choice([Workflow.cancel, Workflow.replace]), key)
 
-    async def change_task(self, tasks: Sequence[TaskInfo], send: Callable[[Request], Awaitable[Reply]]) -> None:
+    async def change_task(self, tasks: Sequence[TaskInfo]) -> None:
         """Sometimes retry or cancel one of these tasks, as an operator."""
         candidates = [task for task in tasks if workflow_of(task) and task.target != "/stop_workflow"]
         if not candidates or self._random.random() < 0.85:
@@ -89,11 +91,11 @@ class WorkflowClient:
         record = self._history.records[workflow_of(task)]
         if self._random.random() < 0.7:
             record.was_retried = True
-            reply = await send(Request("retry", b"", task.id, kind=TASKS))
-            self._history.coverage["workflow dead letters retried"] += reply.problem is None and task.state == "failed"
+            existed = await self._objects.retry_task(task.id)
+            self._history.coverage["workflow dead letters retried"] += existed and task.state == "failed"
         else:
             record.was_cancelled = True
-            await send(Request("cancel", b"", task.id, kind=TASKS))
+            await self._objects.cancel_task(task.id)
 
 
 def workflow_of(task: TaskInfo) -> str:
@@ -103,9 +105,9 @@ def workflow_of(task: TaskInfo) -> str:
 
 
 async def find_workflow_violation(
-    history: WorkflowHistory, losses: RecoveryLosses, call: Callable[[Request], Awaitable[Reply]]
+    history: WorkflowHistory, losses: RecoveryLosses, objects: SimulatedObjects
 ) -> tuple[str, str] | None:
-    """Wait for all workflows, and return the first (check, description). `call` retries a request until it succeeds."""
+    """Wait for all workflows, and return the first (check, description)."""
     if not history.records:
         return None
 
@@ -115,7 +117,7 @@ async def find_workflow_violation(
     loop, previous = asyncio.get_running_loop(), None
     deadline_s = loop.time() + TIMEOUT_S
     while True:
-        tasks = [task for task in await list_tasks(call) if workflow_of(task)]
+        tasks = [task for task in await until_done(objects.all_tasks) if workflow_of(task)]
         # A recovery may have lost the cancellation of a cron task.
         tasks = [task for task in tasks if not (task.cron and has_lost_data(workflow_of(task)))]
         due_times = [task.due_at for task in tasks if task.due_at is not None]
@@ -126,22 +128,19 @@ async def find_workflow_violation(
             return "tasks", f"workflows never finished: {[task for task in tasks if task.due_at]}"
         if due_times:
             history.advance_clocks(int(max(due_times).timestamp() * 1000))
-            await call(Request(RESUME, b"", kind=TASKS))
+            history.resume_activities()
         previous = tasks
         await asyncio.sleep(POLL_INTERVAL_S)
     for key, record in history.records.items():
-        (log, _), (archived, effects) = await asyncio.gather(_read(call, key), _read(call, witness_of(key)))
+        reads = [until_done(partial(objects.get, Workflow, each)) for each in (key, witness_of(key))]
+        workflow, witness = await asyncio.gather(*reads)
         dead_letters = [_as_event(task) for task in tasks if workflow_of(task) == key]
-        state = FinalState(archived or log, log if archived else None, effects, dead_letters)
+        state = FinalState(
+            witness.log or workflow.log, workflow.log if witness.log else None, witness.effects, dead_letters
+        )
         for check, text in history.violations(key, state, has_lost_data=has_lost_data(key)):
             return check, f"{text}: {key} with {record.plan} ended as {state}"
     return None
-
-
-async def _read(call: Callable[[Request], Awaitable[Reply]], key: str) -> tuple[list[Event], list[str]]:
-    reply = await call(Request("", b"{}", key, level=ConsistencyLevel.STRONG.value, kind=WORKFLOW))
-    fields = msgspec.json.decode(reply.result)
-    return msgspec.convert(fields["log"], list[Event]), fields["effects"]
 
 
 def _as_event(dead_letter: TaskInfo) -> Event:
