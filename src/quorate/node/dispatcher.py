@@ -15,8 +15,10 @@ from quorate.node.admin.status_stream import StatusStream
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
 from quorate.node.config.config import NodeConfig
+from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -55,6 +57,8 @@ class ReceivingNode(Protocol):
 
     config: NodeConfig
     is_stopping: bool
+    connectivity: Connectivity
+    leader_placement: LeaderPlacement
     peer_status: PeerTracker
     status_stream: StatusStream
     backup_coordinator: BackupCoordinator
@@ -81,6 +85,7 @@ class MessageDispatcher:
         backup_participant: BackupParticipant,
     ) -> None:
         self._node = node
+        self._one_way_peers = node.connectivity.one_way
         self._groups = groups
         self._routers = routers
         self._driver = driver
@@ -108,6 +113,8 @@ class MessageDispatcher:
             self.dispatch_node_message(peer, incarnation, group, message)
         elif group is None:
             return  # Nodes create and drop a group at different times, and the protocols retry.
+        elif peer in self._one_way_peers:
+            return  # The replica must neither follow nor elect a node that cannot hear it.
         elif not self._disk_tracker.admit(group, message):
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
@@ -135,8 +142,10 @@ class MessageDispatcher:
             self._node.status_stream.on_message(peer, message)
         elif isinstance(message, ServiceQuery | ServiceReport):
             self._node.spawn(self._service_operations.on_message(peer, message), "service-query")
-        elif isinstance(message, ShardReport | BalanceLeader):
-            self._placement.on_message(peer, message)
+        elif isinstance(message, ShardReport):
+            self._placement.on_report(peer, message)
+        elif isinstance(message, BalanceLeader):
+            self._node.leader_placement.on_request(message)
         elif isinstance(message, BackupRequest):
             if self._admission.is_member(peer):
                 self._backup_participant.on_request(peer, message)

@@ -58,6 +58,7 @@ from quorate.node.group_manager import GroupManager, HostedService, ServiceFinde
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import extra_peer_fds
 from quorate.node.host.memory_limit import client_memory_bytes
+from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
@@ -216,6 +217,7 @@ class Node:
             environment.connections.reserved = lambda: extra_peer_fds(len(self._links.links) + 1)
         self.status_stream = StatusStream(config.node, reporter.console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager, environment.random)
+        self.leader_placement = LeaderPlacement(self, self._groups, self._host, self._disk_tracker, manager.problems)
         self._placement = self._build_placement_controller()
         self._recovery = RecoveryCoordinator(
             self, self._placement.health, self._service_operations.collect_replica_reports
@@ -286,8 +288,7 @@ class Node:
 
     def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
         self._monitor.on_leadership_transferred(group, trigger)
-        if group.replica_set is not None:
-            self._placement.on_leadership_transferred(trigger)
+        self.leader_placement.on_leadership_transferred(group, trigger)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
@@ -308,6 +309,7 @@ class Node:
             self._links,
             lambda peer: self._listener.last_received_s(peer),
             self._on_connectivity_changed,
+            self._on_one_way_link,
         )
 
     def _build_driver(self, outbox: Outbox) -> Driver:
@@ -378,10 +380,8 @@ class Node:
         )
 
     def _build_placement_controller(self) -> PlacementController:
-        live_peers, problems = self._quiescence.live_peers, self._group_manager.problems
-        return PlacementController(
-            self, self._groups, self._host, self._disk_tracker, self._snapshots, live_peers, problems
-        )
+        live_peers = self._quiescence.live_peers
+        return PlacementController(self, self._groups, self._host, self._disk_tracker, self._snapshots, live_peers)
 
     def _build_status_reporter(self) -> StatusReporter:
         return StatusReporter(
@@ -613,6 +613,7 @@ class Node:
             else:
                 self._reconciler.tick(now_ms)
                 self._service_operations.tick(now_ms)
+                self.leader_placement.tick(now_ms)
                 self._placement.tick(now_ms)
                 self._recovery.tick(now_ms)
                 self.peer_status.tick(now_ms)
@@ -772,6 +773,11 @@ class Node:
 
     def _on_connectivity_changed(self) -> None:
         self._notify_routers()
+
+    def _on_one_way_link(self, peer: int) -> None:
+        for group_id, group in self._groups.items():
+            if group.has_replica_on(peer):
+                self._driver.step(group_id, PeerDisconnected(peer))
 
     def _notify_routers(self) -> None:
         """Tell the routers and pending requests that a connection has changed, once the link has updated its state."""

@@ -372,7 +372,7 @@ def describe_message(message: Message) -> str:
     words = [type(message).__name__]
     for field in msgspec.structs.fields(message):
         value = getattr(message, field.name)
-        if field.name in ("transfer", "round_trip_ms") and not value:
+        if field.name in ("transfer", "timeout_extension_ms") and not value:
             continue
         if isinstance(value, bool):
             words.append(f"{field.name}={'yes' if value else 'no'}")

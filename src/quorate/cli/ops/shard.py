@@ -80,10 +80,14 @@ class ShardAdmin:
 
     async def connect(self) -> ShardList:
         """Find the members and return the current listing. Raises `CliError`."""
+        await self.find_members()
+        return await self.fetch()
+
+    async def find_members(self) -> None:
+        """Learn the members' addresses from the first node that responds. Raises `CliError`."""
         address, status = await find_node(self._endpoints)
         others = [other for other in admin_addresses(status).values() if other is not None]
         self._addresses = [*dict.fromkeys([address, *self._addresses, *others])]
-        return await self.fetch()
 
     async def fetch(self) -> ShardList:
         """Return the listing of the first member that has one, and prefer that member next time.
@@ -566,16 +570,20 @@ def _describe_recovery(listing: ShardList) -> str:
     "leader-zone", epilog="\b\nExamples:\n  quorate shard leader-zone eu-1\n  quorate shard leader-zone --none"
 )
 @click.argument("zone", metavar="[ZONE]", default="")
-@click.option("--none", "is_cleared", is_flag=True, help="Spread the leaders over all zones again.")
+@click.option("--none", "is_cleared", is_flag=True, help="Allow leaders in all zones again.")
 @endpoint_option
 def leader_zone(zone: str, is_cleared: bool, endpoints: Endpoints) -> None:
-    """Keep the leaders of all shards in one zone, while it is available."""
+    """Keep the leaders of all services and shards in one zone, while it is available.
+
+    The cluster does not need to be sharded.
+    """
     if bool(zone) == is_cleared:
         raise click.UsageError("pass either a zone or --none")
-    _run_change(
-        endpoints,
-        lambda admin, _: admin.request("leader-zone", {"zone": zone}),
-        lambda _: None,
-        lambda _: f"leaders are moving to the zone {zone}" if zone else "leaders are spreading over all nodes",
-        LIST_TIMEOUT_S,
-    )
+
+    async def request() -> None:
+        admin = ShardAdmin(endpoints)
+        await admin.find_members()
+        await admin.request("leader-zone", {"zone": zone})
+
+    asyncio.run(request())
+    click.echo(f"leaders are moving to the zone {zone}" if zone else "leaders may now be in any zone")

@@ -33,7 +33,7 @@ class Follower(PreVoteFollower[PaxosState]):
     def receive_accept(self, message: Accept) -> None:
         """Run phase 2b for each slot in the message. The caller has already checked the ballot and the sender."""
         state, entries = self.state, message.entries
-        if state.timing.adopt_leader_estimate(message.round_trip_ms):
+        if state.timing.adopt_extension(message.timeout_extension_ms):
             self.randomize_election_timeout()
         accepted_count = 0
         for entry in entries:

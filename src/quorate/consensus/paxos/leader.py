@@ -167,7 +167,7 @@ class Leader(BaseLeader[PaxosState, SlotProgress]):
                 state.commit_index,
                 self.rounds.current,
                 entries,
-                state.timing.round_trip_ms,
+                state.timing.extension_ms,
             ),
         )
 

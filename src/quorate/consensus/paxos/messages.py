@@ -15,7 +15,7 @@ import msgspec
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message
-from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
+from quorate.consensus.common.election_timeout import MAX_EXTENSION_MS
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX, is_valid_configuration
 
 
@@ -105,14 +105,14 @@ class Accept(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Ac
 
     `sent_index` is the last slot that the leader has sent to the receiver, including this message, so any gap up to it
     indicates a lost message. `round` is the leader's current heartbeat round (see `common.read_index`), and
-    `round_trip_ms` is its round-trip estimate (see `common.election_timeout`).
+    `timeout_extension_ms` extends the election timeout (see `common.election_timeout`).
     """
 
     sent_index: int
     commit_index: int
     round: int
     entries: tuple[Entry, ...] = ()
-    round_trip_ms: int = 0
+    timeout_extension_ms: int = 0
 
     def payloads(self) -> Sequence[bytes]:
         return [entry.payload for entry in self.entries]
@@ -223,7 +223,7 @@ def _is_valid_accept(message: Accept) -> bool:
     """Check that the entries are contiguous and that no entry's term exceeds the leader's ballot."""
     if not (0 <= message.commit_index <= MAX_TERM_OR_INDEX and 0 <= message.sent_index <= MAX_TERM_OR_INDEX):
         return False
-    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS):
+    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= message.timeout_extension_ms <= MAX_EXTENSION_MS):
         return False
     index = message.entries[0].index - 1 if message.entries else 0
     if index < 0 or index + len(message.entries) > message.sent_index:

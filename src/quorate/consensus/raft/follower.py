@@ -28,7 +28,7 @@ class Follower(PreVoteFollower[RaftState]):
     def receive_append_entries(self, message: AppendEntries) -> None:
         """Handle `AppendEntries` (thesis, figure 3.1). The caller has already checked the term and the sender."""
         state = self.state
-        if state.timing.adopt_leader_estimate(message.round_trip_ms):
+        if state.timing.adopt_extension(message.timeout_extension_ms):
             self.randomize_election_timeout()
         previous_index, entries = message.previous_index, message.entries
         if previous_index < state.commit_index:

@@ -58,7 +58,7 @@ class Leader(BaseLeader[RaftState, Progress]):
                 state.commit_index,
                 self.rounds.current,
                 entries,
-                state.timing.round_trip_ms,
+                state.timing.extension_ms,
             ),
         )
 
@@ -75,8 +75,10 @@ class Leader(BaseLeader[RaftState, Progress]):
             if progress.state is ProgressState.SNAPSHOT:
                 # All logs match at index 0, so the peer accepts this and responds with its commit index. The response
                 # shows when the snapshot has been installed.
-                round_trip_ms = state.timing.round_trip_ms
-                state.send(progress.peer, AppendEntries(state.term, 0, 0, 0, self.rounds.current, (), round_trip_ms))
+                timeout_extension_ms = state.timing.extension_ms
+                state.send(
+                    progress.peer, AppendEntries(state.term, 0, 0, 0, self.rounds.current, (), timeout_extension_ms)
+                )
 
     def _send_commit(self, progress: Progress) -> None:
         """Send `Commit`, so that the peer's clients need not wait for the next entry or heartbeat."""

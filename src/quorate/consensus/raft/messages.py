@@ -12,7 +12,7 @@ from typing import TypeAlias
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message
-from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
+from quorate.consensus.common.election_timeout import MAX_EXTENSION_MS
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX, is_valid_configuration
 
 
@@ -53,7 +53,7 @@ class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="ra
     """A leader's request to append entries. Without entries, it serves as a heartbeat or a probe.
 
     `entries` follow the entry at `previous_index`. `round` is the leader's current heartbeat round (see
-    `common.read_index`), and `round_trip_ms` is its round-trip estimate (see `common.election_timeout`).
+    `common.read_index`), and `timeout_extension_ms` extends the election timeout (see `common.election_timeout`).
     """
 
     previous_index: int
@@ -61,7 +61,7 @@ class AppendEntries(RaftMessage, frozen=True, array_like=True, gc=False, tag="ra
     commit_index: int
     round: int
     entries: tuple[Entry, ...] = ()
-    round_trip_ms: int = 0
+    timeout_extension_ms: int = 0
 
     def payloads(self) -> Sequence[bytes]:
         return [entry.payload for entry in self.entries]
@@ -165,7 +165,7 @@ def _is_valid_append(message: AppendEntries) -> bool:
     term = message.previous_term
     if not (0 <= index <= MAX_TERM_OR_INDEX and 0 <= message.commit_index <= MAX_TERM_OR_INDEX):
         return False
-    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS):
+    if not (0 <= message.round <= MAX_TERM_OR_INDEX and 0 <= message.timeout_extension_ms <= MAX_EXTENSION_MS):
         return False
     if term < 0 or (index == 0) != (term == 0):
         return False

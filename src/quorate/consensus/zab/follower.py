@@ -90,7 +90,7 @@ class Follower(BaseFollower[ZabState]):
     def receive(self, message: LeaderMessage) -> None:
         """Handle DIFF, TRUNC, NEWLEADER, PROPOSE or a ping. The caller has already checked the epoch and the sender."""
         state = self.state
-        if isinstance(message, Ping) and state.timing.adopt_leader_estimate(message.round_trip_ms):
+        if isinstance(message, Ping) and state.timing.adopt_extension(message.timeout_extension_ms):
             self.randomize_election_timeout()
         index = message.previous_index
         if index < state.commit_index:

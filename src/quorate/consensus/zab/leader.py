@@ -151,8 +151,8 @@ class Leader(BaseLeader[ZabState, Progress]):
             else:
                 index, term, commit_index = progress.next_index - 1, previous_term, state.commit_index
                 progress.sent_commit_index = min(commit_index, index)
-        epoch, round, round_trip_ms = state.accepted_epoch, self.rounds.current, state.timing.round_trip_ms
-        state.send(peer, Ping(epoch, round, index, term, commit_index, round_trip_ms))
+        epoch, round, timeout_extension_ms = state.accepted_epoch, self.rounds.current, state.timing.extension_ms
+        state.send(peer, Ping(epoch, round, index, term, commit_index, timeout_extension_ms))
 
     def _send_commit(self, progress: Progress) -> None:
         """Send COMMIT, or UPTODATE the first time.

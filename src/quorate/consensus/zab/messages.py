@@ -15,7 +15,7 @@ import msgspec
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Message, NodeId
-from quorate.consensus.common.election_timeout import MAX_ROUND_TRIP_MS
+from quorate.consensus.common.election_timeout import MAX_EXTENSION_MS
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX, is_valid_configuration
 
 
@@ -153,11 +153,11 @@ class Propose(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Pr
 class Ping(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Ping"):
     """A ZAB leader's heartbeat, which also probes the follower's log.
 
-    `round_trip_ms` is the leader's round-trip estimate (see `common.election_timeout`).
+    `timeout_extension_ms` extends the election timeout (see `common.election_timeout`).
     """
 
     commit_index: int
-    round_trip_ms: int = 0
+    timeout_extension_ms: int = 0
 
 
 class UpToDate(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.UpToDate"):
@@ -307,7 +307,7 @@ def _is_valid_leader_message(message: LeaderMessage) -> bool:
     if isinstance(message, Truncate):
         return term < epoch
     if isinstance(message, Ping):
-        return 0 <= message.commit_index <= MAX_TERM_OR_INDEX and 0 <= message.round_trip_ms <= MAX_ROUND_TRIP_MS
+        return 0 <= message.commit_index <= MAX_TERM_OR_INDEX and 0 <= message.timeout_extension_ms <= MAX_EXTENSION_MS
     if isinstance(message, Propose):
         if term != epoch or not 0 <= message.commit_index <= MAX_TERM_OR_INDEX:
             return False

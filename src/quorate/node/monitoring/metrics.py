@@ -46,7 +46,7 @@ SYNC_BOUNDS_S: Final = (
     10.0,
 )
 STALL_BOUNDS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4)
-TRANSFER_REASONS: Final = ("disk", "full", "loop", "code", "gc", "removal", "request", "stop", "balance")
+TRANSFER_REASONS: Final = ("disk", "full", "loop", "code", "gc", "removal", "request", "stop", "balance", "link")
 """The first two are the values of `StallCause`. "code" means that a service could not perform its duties as leader."""
 PEER_FAILURE_KINDS: Final = ("link", "snapshot")
 

@@ -7,12 +7,16 @@ same for the other direction. Any data counts, so that a heartbeat may wait behi
 A silent peer may be down, or only the link to it may be broken. A third node can tell these apart, because a peer that
 is still running reports the loss too. The third node passes that report on in `NodeHeartbeat.cut_off`.
 
-All of this is only a hint for routing, health and the placement of leaders. The connections to an unreachable peer stay
-open until their much longer idle timeout, so that a short stall loses no messages.
+A peer that can send but not receive would keep its followers loyal, and attract votes that it never gets. The replicas
+therefore treat the peers in `Connectivity.one_way` as disconnected.
+
+Everything else is only a hint for routing, health and the placement of leaders. The connections to an unreachable peer
+stay open until their much longer idle timeout, so that a short stall loses no messages.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -25,6 +29,10 @@ from quorate.node.replication.messages import SLOW_HEARTBEAT_FACTOR, NodeHeartbe
 MIN_SILENCE_MS: Final = 750
 """A peer is unreachable after this long without data, or after two election timeouts if that is longer. It allows for
 two TCP retransmissions on a local network.
+"""
+ONE_WAY_INTERVALS: Final = 4
+"""A link is one-way once the peer has reported in this many heartbeat intervals that it does not hear this node. A
+report that a stall of this node has caused ends sooner.
 """
 REDIAL_MS: Final = int(1000 * (HANDSHAKE_TIMEOUT_S + MAX_BACKOFF_S))
 """The time within which all nodes connect to a peer that has returned."""
@@ -40,16 +48,21 @@ class Connectivity:
         links: PeerTransport,
         last_received_s: Callable[[NodeId], float | None],
         on_change: Callable[[], None],
+        on_one_way: Callable[[NodeId], None],
     ) -> None:
-        """`last_received_s` is `PeerListener.last_received_s`. `on_change` is called when `reachable` has changed."""
+        """`on_change` is called when `reachable` has changed, and `on_one_way` when a peer is added to `one_way`."""
         self._node_id = node_id
         self._links = links
         self._last_received_s = last_received_s
         self._on_change = on_change
+        self._on_one_way = on_one_way
         silence_ms = max(MIN_SILENCE_MS, 2 * timing.election_timeout_ms)
         self._max_silent_intervals = silence_ms // timing.heartbeat_interval_ms
         self.reachable: frozenset[NodeId] = frozenset()
         """The peers that this node reaches in both directions."""
+        self.one_way: set[NodeId] = set()
+        """The peers whose messages keep arriving, although they receive none from this node."""
+        self._unheard_intervals: Counter[NodeId] = Counter()
         self.outside_core: tuple[NodeId, ...] = ()
         """The value for `NodeHeartbeat.outside_core`, which `LeaderPlacement` sets."""
         self.version = 0
@@ -79,14 +92,15 @@ class Connectivity:
         reports = {peer: self._heartbeats[peer] for peer in self.reachable}
         return reports | {self._node_id: self.heartbeat_for(self._node_id, is_slow=False)}
 
+    def missing_links(self) -> list[NodeId]:
+        """Return the unreachable peers that a third node knows to be running."""
+        heartbeats = self._heartbeats
+        return [node for node in self._unreachable if any(node in heartbeats[peer].cut_off for peer in self.reachable)]
+
     def broken_links(self, now_ms: int) -> list[NodeId]:
-        """Return the unreachable peers that are known to be running, except those that may still be reconnecting."""
-        return [
-            node
-            for node in self._unreachable
-            if (node not in self._down_ms or now_ms - self._down_ms[node] > REDIAL_MS)
-            and any(node in self._heartbeats[peer].cut_off for peer in self.reachable)
-        ]
+        """Return `missing_links`, except for the peers that were down recently and may still be reconnecting."""
+        down_ms = self._down_ms
+        return [node for node in self.missing_links() if node not in down_ms or now_ms - down_ms[node] > REDIAL_MS]
 
     def heartbeat_for(self, peer: NodeId, *, is_slow: bool) -> NodeHeartbeat:
         hears_peer = peer not in self._silent
@@ -96,11 +110,18 @@ class Connectivity:
         if heartbeat != self._heartbeats.get(peer):
             self._heartbeats[peer] = heartbeat
             self._silent.discard(peer)
+            if heartbeat.hears_recipient:
+                self._forget_one_way(peer)
             self.update()
 
     def on_incoming_closed(self, peer: NodeId) -> None:
         self._heartbeats.pop(peer, None)
+        self._forget_one_way(peer)
         self.update()
+
+    def _forget_one_way(self, peer: NodeId) -> None:
+        self.one_way.discard(peer)
+        self._unheard_intervals.pop(peer, None)
 
     def on_heartbeat_interval(self, now_ms: int) -> None:
         """Detect silent peers. Silence is counted in calls, so that a stall of this node is not blamed on its peers."""
@@ -113,6 +134,11 @@ class Connectivity:
             expected_intervals = SLOW_HEARTBEAT_FACTOR if heartbeat is not None and heartbeat.is_slow else 0
             if received_s is None or intervals >= expected_intervals + self._max_silent_intervals:
                 silent.add(peer)
+            elif intervals == 0 and heartbeat is not None and not heartbeat.hears_recipient:
+                self._unheard_intervals[peer] += 1
+                if self._unheard_intervals[peer] == ONE_WAY_INTERVALS:
+                    self.one_way.add(peer)
+                    self._on_one_way(peer)
         if silent != self._silent or previous.keys() != self._silences.keys():
             self._silent = silent
             self.update()

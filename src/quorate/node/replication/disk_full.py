@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterable, Mapping
 from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.net.peer.transport import PeerTransport
-from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.leader_transfer import can_elect
 from quorate.node.replication.messages import DiskStatus
 from quorate.storage.wal.log import WriteAheadLog
 
@@ -80,7 +81,7 @@ class DiskFullTracker:
             if group.is_ready_leader():
                 peers = available.intersection(group.replica.status().caught_up, group.replica.configuration().voters)
                 successors = peers - self._full_peers
-                if successors and self._has_quorum(group, successors.__contains__) and _can_elect(group, peers):
+                if successors and self._has_quorum(group, successors.__contains__) and can_elect(group, 1 + len(peers)):
                     transfers.append((group, min(successors)))
         return transfers
 
@@ -174,12 +175,3 @@ class DiskFullTracker:
 
 def _position(group: ReplicatedGroup) -> tuple[int, int]:
     return group.leadership.term, group.replica.status().last_index
-
-
-def _can_elect(group: ReplicatedGroup, peers: set[NodeId]) -> bool:
-    """Return whether this node and the voters in `peers` form an election quorum, if that has an explicit size.
-
-    A successor that cannot win would still depose this leader, and the group could then serve no reads either.
-    """
-    sizes = quorum_sizes(group.protocol.name) if group.replica_set is None else None
-    return sizes is None or 1 + len(peers) >= sizes[0]

@@ -206,7 +206,7 @@ class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", 
     cut_off: tuple[int, ...] = ()
     """The peers that the sender reaches, and that report not to reach the recipient."""
     outside_core: tuple[int, ...] = ()
-    """The members outside the best healthy core that contains the sender (see `node.leader_placement`)."""
+    """The members outside the best healthy core that contains the sender (see `node.leaders.core`)."""
 
 
 class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):
@@ -315,10 +315,10 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
 
 
 class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=False):
-    """A node's periodic report for the placement of shards. It is sent only in a sharded cluster."""
+    """A node's periodic report for the placement of shards and leaders (see `node.sharding.controller`)."""
 
     terms: dict[int, int]
-    """The term of each shard that the sender leads, by group ID."""
+    """The term of each shard that the sender leads, by group ID. With a preferred leader zone, of every group."""
     is_full: bool
     """Whether the sender has reached its storage quota."""
     can_lead: bool
@@ -328,7 +328,7 @@ class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=F
 
 
 class BalanceLeader(Message, frozen=True, array_like=True, tag="BalanceLeader", gc=False):
-    """Asks the leader of a shard's group in `term` to transfer its leadership. The sender need not hold a replica."""
+    """Asks the leader of a group in `term` to transfer its leadership. The sender need not hold a replica."""
 
     group: int
     term: int

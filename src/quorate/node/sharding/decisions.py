@@ -7,7 +7,7 @@ nodes can take a replica, and whether a shard would keep a quorum of live replic
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
@@ -250,11 +250,3 @@ def _redirect_stuck_move(store: ClusterStore, health: NodeHealth, replica_set: R
             if target in health.live and target in store.members and target not in health.full:
                 return tuple(sorted({target, *nodes} - {source}))
     return nodes
-
-
-def leader_candidates(store: ClusterStore, nodes: Sequence[int], leader: int, willing: Collection[int]) -> list[int]:
-    """Return those of a shard's nodes that may lead it: its leader and the willing voters, in the preferred zone."""
-    state = store.sharding
-    eligible = [node for node in nodes if node == leader or (node in willing and node not in state.draining)]
-    preferred = [node for node in eligible if state.labels.get(node, NodeLabels()).zone == state.leader_zone]
-    return preferred if state.leader_zone and preferred else eligible

@@ -95,7 +95,7 @@ class ShardOperations:
         await self._submit(plan)
 
     async def set_leader_zone(self, zone: str) -> None:
-        """Keep the leaders of all shards in a zone. An empty string spreads them over all nodes again."""
+        """Keep the leaders of all groups in a zone. An empty string removes the preference."""
         await self._submit(lambda _: SetLeaderZone(zone))
 
     async def recover(self, nodes: Collection[int], revision_bump: int, *, dry_run: bool = False) -> RecoveryPlan:

@@ -270,7 +270,7 @@ class SetLabels(Command, frozen=True, tag="SetLabels"):
 
 
 class SetLeaderZone(Command, frozen=True, tag="SetLeaderZone"):
-    """Sets the zone in which the leaders of shards are kept. An empty zone spreads them over all nodes."""
+    """Sets the zone in which the leaders of all groups are kept. An empty zone removes the preference."""
 
     zone: str
 

@@ -281,7 +281,6 @@ class ShardingCommands:
             self._update(labels=dict(sorted((labels | {command.node: command.labels}).items())), balanced=())
 
     def set_leader_zone(self, command: SetLeaderZone) -> None:
-        self._require_map()
         zones = sorted({labels.zone for labels in self._cluster.sharding.labels.values()} - {""})
         if command.zone and command.zone not in zones:
             raise InvalidChangeError(

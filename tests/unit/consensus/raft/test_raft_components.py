@@ -180,22 +180,32 @@ def test_election_timeout_tracks_the_longest_round_trip_within_bounds() -> None:
         timing.record_round_trip(100)
         timing.record_round_trip(1)
         timing.on_heartbeat()
-    assert timing.round_trip_ms == 100 and 1990 <= timing.election_timeout_ms <= 2000
+    assert 1990 <= timing.election_timeout_ms <= 2000
     for _ in range(60):
         timing.record_round_trip(5)
         timing.on_heartbeat()
-    assert (timing.round_trip_ms, timing.election_timeout_ms) == (5, 400)
+    assert (timing.extension_ms, timing.election_timeout_ms) == (0, 400)
     timing.record_round_trip(10_000)
     timing.on_heartbeat()
     assert timing.election_timeout_ms == 4000
 
 
-def test_follower_adopts_the_round_trip_estimate_of_its_leader() -> None:
+def test_steady_latency_barely_extends_the_election_timeout() -> None:
+    timing = AdaptiveElectionTimeout(300, 3000)
+    timeouts_ms = []
+    for round_trip_ms in [*[80] * 16, 180]:
+        timing.record_round_trip(round_trip_ms)
+        timing.on_heartbeat()
+        timeouts_ms.append(timing.election_timeout_ms)
+    assert timeouts_ms[-3:] == [1599, 460, 1459]
+
+
+def test_follower_adopts_the_election_timeout_of_its_leader() -> None:
     timing = AdaptiveElectionTimeout(400, 4000)
-    assert not timing.adopt_leader_estimate(20)  # This estimate also gives 400 ms.
-    assert timing.adopt_leader_estimate(50) and timing.election_timeout_ms == 1000
-    assert not timing.adopt_leader_estimate(50)
-    assert timing.adopt_leader_estimate(0) and timing.election_timeout_ms == 400
+    assert not timing.adopt_extension(0)
+    assert timing.adopt_extension(600) and timing.election_timeout_ms == 1000
+    assert not timing.adopt_extension(600)
+    assert timing.adopt_extension(0) and timing.election_timeout_ms == 400
 
 
 def test_election_multiplier_allows_for_four_syncs_within_bounds() -> None:

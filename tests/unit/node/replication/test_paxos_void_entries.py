@@ -60,7 +60,7 @@ class LossyReplica:
 
 def _with_entries(message: Accept, entries: tuple[Entry, ...]) -> Accept:
     return Accept(
-        message.ballot, message.sent_index, message.commit_index, message.round, entries, message.round_trip_ms
+        message.ballot, message.sent_index, message.commit_index, message.round, entries, message.timeout_extension_ms
     )
 
 

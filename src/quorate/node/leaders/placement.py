@@ -1,0 +1,261 @@
+"""The policy for where the leaders of all groups are. An election picks any node with a quorum, and this corrects it.
+
+In order of priority, a leader should
+
+1. be in the healthy core (see `core`), and reach as many members as possible;
+2. be in the preferred leader zone;
+3. lead no more shards than the other nodes (see `services.membership.leader_balance`).
+
+Each leader applies the first rule itself, because a broken link may separate it from any coordinator. The leader of the
+cluster group applies the other two with `BalanceLeader`, based on the reports that `PlacementController` collects.
+
+The rules cannot undo each other. The first only moves leaders away from nodes with a broken link, to strictly better
+nodes. The others only move leaders to nodes without one. If a link flaps, or a node keeps handing a leadership back,
+the time between two moves doubles.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from quorate.consensus.api.replica import NodeId
+from quorate.node.config.config import NodeConfig
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.leaders.core import best_core, find_cores
+from quorate.node.replication.connectivity import Connectivity
+from quorate.node.replication.disk_full import DiskFullTracker
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.leader_transfer import LeaderTransfer, can_elect
+from quorate.node.replication.messages import REPORT_INTERVAL_MS, BalanceLeader, ShardReport
+from quorate.services.membership.commands import NodeLabels
+from quorate.services.membership.leader_balance import plan_transfers
+from quorate.services.membership.sharding import replica_sets
+from quorate.services.membership.store import ClusterStore
+
+CONFIRM_MS: Final = 300
+"""A leader acts on a broken link after this time, in which the reports of all nodes catch up with the fault."""
+STABLE_MS: Final = 3_000
+"""A node receives leaderships only after it has been alive for this long."""
+BALANCE_INTERVAL_MS: Final = 3 * REPORT_INTERVAL_MS
+"""The time between two rounds of leadership transfers, in which the reports catch up with the first."""
+TRANSFERS_PER_ROUND: Final = 8
+MIN_HOLD_MS: Final = 3_000
+MAX_HOLD_MS: Final = 60_000
+ABDICATION_MS: Final = 60_000
+"""A node that has given up a leadership, because of a fault or on request, receives none for this long."""
+_ABDICATION_TRIGGERS: Final = ("disk", "full", "loop", "code", "request")
+
+
+class PlacedNode(Protocol):
+    """The parts of a node that its `LeaderPlacement` uses."""
+
+    config: NodeConfig
+    members: ClusterStore
+    connectivity: Connectivity
+    leader_transfer: LeaderTransfer
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
+
+
+@dataclass(slots=True)
+class _Hold:
+    """A period without leadership transfers, which is twice as long each time if it is soon needed again."""
+
+    min_duration_ms: int
+    duration_ms: int = 0
+    until_ms: int = 0
+
+    def start(self, now_ms: int) -> None:
+        """Start the period, or restart it with the same duration if it is still running."""
+        if now_ms >= self.until_ms:
+            doubled_ms = 2 * self.duration_ms if self.is_recent(now_ms) else 0
+            self.duration_ms = min(max(doubled_ms, self.min_duration_ms), MAX_HOLD_MS)
+        self.until_ms = now_ms + self.duration_ms
+
+    def is_recent(self, now_ms: int) -> bool:
+        return now_ms < self.until_ms + MAX_HOLD_MS // 2
+
+
+class LeaderPlacement:
+    """Transfers leaderships to well-connected nodes, to the preferred zone, and to nodes that lead fewer shards."""
+
+    def __init__(
+        self,
+        node: PlacedNode,
+        groups: Mapping[int, ReplicatedGroup],
+        host: GroupHost,
+        disks: DiskFullTracker,
+        service_problems: Callable[[], Mapping[str, str]],
+    ) -> None:
+        self._node = node
+        self._node_id = node.config.node
+        self._store = node.members
+        self._connectivity = node.connectivity
+        self._groups = groups
+        self._host = host
+        self._disks = disks
+        self._service_problems = service_problems
+        self._ranked_versions: tuple[int, ...] = ()
+        self._ranks: dict[NodeId, tuple[bool, int]] = {}
+        """For this node and each peer that it reaches: whether it is in the core, and how many members it reaches."""
+        self._broken_since_ms: int | None = None
+        self._link_hold = _Hold(MIN_HOLD_MS)
+        """Keeps leaderships away from this node during and after a broken link."""
+        self._retry_holds: dict[int, _Hold] = {}
+        """Paces each group's transfers to a better-connected node, while the ranks stay the same."""
+        self._balance_holds: dict[int, _Hold] = {}
+        """Paces each group's other transfers, in case the target cannot win or keep the leadership."""
+        self._next_balance_ms = self._abdicated_until_ms = 0
+
+    # --- connectivity ------------------------------------------------------------------------
+
+    def tick(self, now_ms: int) -> None:
+        """Announce this node's best core and, if it has a broken link, pass its leaderships to better nodes."""
+        self._update_ranks()
+        if not any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):
+            self._broken_since_ms = None
+        elif self._broken_since_ms is None:
+            self._broken_since_ms = now_ms
+        elif now_ms - self._broken_since_ms >= CONFIRM_MS:
+            self._link_hold.start(now_ms)
+            for group in self._groups.values():
+                if group.is_ready_leader() and not group.is_transferring:
+                    self._move_to_better_node(group, now_ms)
+
+    def _update_ranks(self) -> None:
+        store, connectivity = self._store, self._connectivity
+        versions = connectivity.version, store.version, store.directory.version
+        if versions == self._ranked_versions or self._node_id not in store.members:
+            return
+        self._ranked_versions = versions
+        members = frozenset(store.members)
+        reports = {node: report for node, report in connectivity.reports().items() if node in members}
+        voter_sets = {tuple(store.voters), *(replica_set.nodes for replica_set in replica_sets(store).values())}
+        own_core = best_core(find_cores({node: report.unreachable for node, report in reports.items()}), voter_sets)
+        connectivity.outside_core = tuple(sorted(members - own_core))
+        announced = {report.outside_core for node, report in reports.items() if node != self._node_id}
+        core = best_core([own_core, *map(members.difference, announced)], voter_sets)
+        ranks = {node: (node in core, len(members.difference(report.unreachable))) for node, report in reports.items()}
+        if ranks != self._ranks:
+            self._ranks, self._retry_holds = ranks, {}
+
+    def _move_to_better_node(self, group: ReplicatedGroup, now_ms: int) -> None:
+        ranks, hold = self._ranks, self._retry_holds.setdefault(group.group_id, _Hold(2 * CONFIRM_MS))
+        if now_ms < hold.until_ms or self._node_id not in ranks:
+            return
+        better = [
+            node
+            for node in group.replica.configuration().voters
+            if node in ranks and ranks[node] > ranks[self._node_id] and self._can_take_over(group, node)
+        ]
+        if better:
+            best_rank = max(ranks[node] for node in better)
+            targets = self._prefer_zone([node for node in better if ranks[node] == best_rank])
+            hold.start(now_ms)
+            self._transfer(group, targets[(group.shard or 0) % len(targets)], "link", "a link of this node is broken")
+
+    # --- preferred zone and even spread ------------------------------------------------------
+
+    def led_terms(self) -> dict[int, int]:
+        """Return the value for `ShardReport.terms`."""
+        groups = filter(self._is_balanced, self._groups.values())
+        return {group.group_id: group.leadership.term for group in groups if group.is_ready_leader()}
+
+    def can_lead(self, now_ms: int) -> bool:
+        """Return the value for `ShardReport.can_lead`."""
+        problems = self._service_problems()
+        return (
+            now_ms >= max(self._abdicated_until_ms, self._link_hold.until_ms)
+            and not self._connectivity.missing_links()
+            and not self._disks.is_local_full()
+            and not any(group.service_name in problems for group in filter(self._is_balanced, self._groups.values()))
+        )
+
+    def on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
+        """Note that this node has given up a leadership, so that balancing does not hand it straight back."""
+        if trigger in _ABDICATION_TRIGGERS and self._is_balanced(group):
+            self._abdicated_until_ms = self._host.now_ms() + ABDICATION_MS
+
+    def _is_balanced(self, group: ReplicatedGroup) -> bool:
+        return group.replica_set is not None or bool(self._store.sharding.leader_zone)
+
+    def balance(self, reports: Mapping[NodeId, ShardReport], live_since_ms: Mapping[NodeId, int], now_ms: int) -> None:
+        """On the leader of the cluster group, request a round of transfers if one is due."""
+        if now_ms < self._next_balance_ms:
+            return
+        self._next_balance_ms = now_ms + BALANCE_INTERVAL_MS
+        self._balance_holds = {group: hold for group, hold in self._balance_holds.items() if hold.is_recent(now_ms)}
+        willing = {
+            node
+            for node in {*self._store.shard_voters}.difference(self._store.sharding.draining)
+            if now_ms - live_since_ms.get(node, now_ms) >= STABLE_MS and node in reports and reports[node].can_lead
+        }
+        # A deposed leader may not know it yet, so the highest term wins.
+        claims = sorted((group, term, node) for node, report in reports.items() for group, term in report.terms.items())
+        leaders = {group: node for group, _, node in claims}
+        for group, target in self._plan(leaders, willing, now_ms).items():
+            if target != (leader := leaders[group]):
+                self._balance_holds.setdefault(group, _Hold(MIN_HOLD_MS)).start(now_ms)
+                request = BalanceLeader(group, reports[leader].terms[group], target)
+                if leader == self._node_id:
+                    self.on_request(request)
+                elif self._host.send(CLUSTER_GROUP, leader, request):
+                    self._host.schedule()
+
+    def _plan(self, leaders: Mapping[int, NodeId], willing: Collection[NodeId], now_ms: int) -> dict[int, NodeId]:
+        """Return the next leaders by group. Only shards are spread, because the other groups differ in their load."""
+        store = self._store
+        shards = set() if store.shard_map is None else {*store.shard_map.groups.values()}
+        candidates: dict[int, Sequence[NodeId]] = {}
+        targets: dict[int, NodeId] = {}
+        for group, leader in leaders.items():
+            replica_set, hold = store.replica_set(group), self._balance_holds.get(group)
+            nodes = store.voters if replica_set is None else replica_set.nodes
+            if (replica_set is not None and replica_set.is_changing) or (hold is not None and now_ms < hold.until_ms):
+                nodes = [leader]
+            eligible = self._prefer_zone([node for node in nodes if node == leader or node in willing])
+            if group in shards:
+                candidates[group] = eligible
+            elif eligible and leader not in eligible:
+                targets[group] = eligible[0]
+        for chain in plan_transfers({group: leaders[group] for group in candidates}, candidates):
+            targets |= chain
+            if len(targets) >= TRANSFERS_PER_ROUND:
+                break
+        return targets
+
+    def on_request(self, request: BalanceLeader) -> None:
+        """Transfer a leadership as the leader of the cluster group has requested, unless the request is outdated."""
+        group = self._groups.get(request.group)
+        if group is not None and group.leadership.term == request.term and self._can_take_over(group, request.target):
+            self._transfer(group, request.target, "balance", "to balance the leaders")
+
+    # --- transfers ---------------------------------------------------------------------------
+
+    def _prefer_zone(self, nodes: Sequence[NodeId]) -> Sequence[NodeId]:
+        """Return those of the nodes that are in the preferred zone, or all of them if none is."""
+        state = self._store.sharding
+        preferred = [node for node in nodes if state.labels.get(node, NodeLabels()).zone == state.leader_zone]
+        return preferred if state.leader_zone and preferred else nodes
+
+    def _can_take_over(self, group: ReplicatedGroup, node: NodeId) -> bool:
+        """Return whether the node could win an election and accept writes at once."""
+        voters, unreachable = group.replica.configuration().voters, self._connectivity.unreachable_from(node)
+        return (
+            node in voters
+            and unreachable is not None
+            and node in group.replica.status().caught_up
+            and node not in self._disks.full_peers()
+            and can_elect(group, len(voters.keys() - unreachable))
+        )
+
+    def _transfer(self, group: ReplicatedGroup, target: NodeId, trigger: str, reason: str) -> None:
+        async def transfer() -> None:
+            if self._groups.get(group.group_id) is group:
+                await self._node.leader_transfer.transfer(group, trigger, reason, target)
+
+        self._node.spawn(transfer(), "leader-transfer")

@@ -1,0 +1,136 @@
+"""Tests for the detection of broken links, and for where the leaders go, on simulated nodes."""
+
+from __future__ import annotations
+
+import dataclasses
+from itertools import permutations
+
+import pytest
+
+from quorate.lab.simulation.harness.cluster import node_host
+from quorate.node.config.config import NodeConfig, PlacementConfig
+from quorate.node.replication.group import ReplicatedGroup
+from tests.support.node.simulated_cluster import ZooKeeperCluster
+
+pytestmark = pytest.mark.integration
+
+PROTOCOLS = ["raft", "paxos", "zab"]
+
+
+class ZonedCluster(ZooKeeperCluster):
+    """A started cluster in which each node is in a zone that is named after its ID."""
+
+    def __init__(self, count: int = 3, protocol: str = "raft", round_trip_s: float = 0.001) -> None:
+        super().__init__(count, protocol=protocol)
+        for source, target in permutations(map(node_host, range(count)), 2):
+            self.simulation.network.link(source, target).delay_s = (round_trip_s / 2, round_trip_s / 2 + 0.001)
+        self.start_all()
+        self.wait_for(lambda: all(group.is_asleep for group in self.replicas()) or None)
+
+    def config(self, node: int) -> NodeConfig:
+        return dataclasses.replace(super().config(node), placement=PlacementConfig(zone=str(node)))
+
+    def replicas(self) -> list[ReplicatedGroup]:
+        return [group for node in self.nodes.values() for group in node.groups()]
+
+    def leader_first(self) -> list[int]:
+        return sorted(self.nodes, key=lambda node: node != self.leader())
+
+    def terms(self) -> list[int]:
+        return [group.leadership.term for group in self.replicas()]
+
+    def wait_for_leaders(self, nodes: set[int], timeout_s: float) -> None:
+        """Wait until the nodes lead both groups."""
+        groups = [group for group in self.replicas() if group.node_id in nodes]
+        self.wait_for(lambda: sum(group.is_ready_leader() for group in groups) == 2 or None, timeout_s)
+
+    def prefer(self, node: int) -> None:
+        self.simulation.run(self.machine(node), self.nodes[node].shard_operations.set_leader_zone(str(node)))
+        self.wait_for_leaders({node}, 10)
+
+    def cut(self, source: int, target: int) -> None:
+        self.simulation.network.cut(node_host(source), node_host(target))
+
+    def assert_stable(self, duration_s: float) -> None:
+        self.pass_time(0.5)
+        terms = self.terms()
+        self.pass_time(duration_s)
+        assert self.terms() == terms
+
+
+def test_all_nodes_notice_a_one_way_link_within_a_second() -> None:
+    cluster = ZonedCluster()
+    views = [cluster.nodes[node].connectivity for node in range(3)]
+    cluster.cut(0, 1)
+    cluster.pass_time(1)
+    assert [view.reachable for view in views] == [{2}, {2}, {0, 1}]
+    assert (views[2].unreachable_from(0), views[1].unreachable_from(0)) == ((1,), None)
+    cluster.pass_time(1)
+    assert views[0].one_way == {1}
+    cluster.simulation.network.heal(node_host(0), node_host(1))
+    cluster.wait_for(lambda: all(len(view.reachable) == 2 and not view.one_way for view in views) or None, 2)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_follower_forgets_a_leader_that_cannot_hear_it(protocol: str) -> None:
+    cluster = ZonedCluster(protocol=protocol)
+    leader, follower, other = cluster.leader_first()
+    cluster.cut(follower, leader)
+    cluster.cut(follower, other)
+    for duration_s in (1.3, 0.5, 0.5):
+        cluster.pass_time(duration_s)
+        assert cluster.nodes[follower].groups()[0].leadership.leader is None
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_silent_leader_is_replaced_quickly_over_slow_links(protocol: str) -> None:
+    cluster = ZonedCluster(protocol=protocol, round_trip_s=0.15)
+    leader, *others = cluster.leader_first()
+    cluster.lose_power(leader)
+    cluster.wait_for_leaders({*others}, 2.9)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_connectivity_outranks_the_preferred_zone(protocol: str) -> None:
+    cluster = ZonedCluster(protocol=protocol)
+    leader, preferred, other = cluster.leader_first()
+    cluster.prefer(preferred)
+    cluster.partition(preferred, leader)
+    cluster.wait_for_leaders({other}, 1.8)
+    cluster.assert_stable(8)
+    cluster.heal(preferred, leader)
+    cluster.wait_for_leaders({preferred}, 15)
+
+
+def test_leaders_gather_in_one_core_if_no_node_reaches_more_members() -> None:
+    cluster = ZonedCluster(5)
+    cluster.prefer(4)
+    for link in [(0, 4), (1, 3), (2, 3)]:
+        cluster.partition(*link)
+    cluster.wait_for_leaders({0, 1, 2}, 1.8)
+    cluster.assert_stable(5)
+
+
+def test_flapping_link_soon_stops_moving_the_leaders() -> None:
+    cluster = ZonedCluster()
+    cluster.prefer(0)
+    terms = []
+    for _ in range(4):
+        cluster.partition(0, 1)
+        cluster.pass_time(2)
+        terms.append(cluster.terms())
+        cluster.heal(0, 1)
+        cluster.pass_time(10)
+    assert terms[0] != terms[2] == cluster.terms()
+
+
+def test_node_that_fails_and_reconnects_link_by_link_moves_no_leader() -> None:
+    cluster = ZonedCluster()
+    leader, follower, other = cluster.leader_first()
+    cluster.partition(follower, leader)
+    cluster.partition(follower, other)
+    cluster.pass_time(2)
+    cluster.heal(follower, other)
+    cluster.pass_time(4)
+    assert cluster.leader() == leader
+    cluster.wait_for_leaders({other}, 5)
