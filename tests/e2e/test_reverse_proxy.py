@@ -218,8 +218,8 @@ def test_client_of_a_tls_proxy_ignores_plaintext_addresses(site: Site) -> None:
         url = f"https://127.0.0.1:{site.ports['tls']}"
         async with quorate.AsyncObjects(url, ca=site.cluster.directory / "ca.pem") as client:
             pool = client._nodes
-            assert (await pool.choose(None, None).request("GET", "/-/nodes", {})).status == 200
-            await pool._discover_nodes(pool.choose(None, None))
+            assert (await pool.failover.nodes[0].client.request("GET", "/-/nodes", {})).status == 200
+            await pool._discover_nodes(pool.failover.nodes[0])
             return len(pool)
 
     assert asyncio.run(count_nodes()) == 1

@@ -28,7 +28,7 @@ import asyncio
 import enum
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
@@ -139,20 +139,30 @@ class Attempt:
 class Failover(Generic[N]):
     """Monitors the nodes that a client waits for, and keeps `current` on the best one."""
 
-    def __init__(self, nodes: Sequence[N], random: RandomSource, log: logging.Logger) -> None:
-        """The nodes are tried in the given order. Each failover is reported to `log`. This needs no running loop."""
+    def __init__(
+        self,
+        nodes: Sequence[N],
+        random: RandomSource,
+        log: logging.Logger,
+        on_failed: Callable[[N], None] | None = None,
+    ) -> None:
+        """The nodes are tried in the given order. Each failover is reported to `log`. This needs no running loop.
+
+        `on_failed` is called when a node fails that has worked until then.
+        """
         self.nodes = [*nodes]
         self.current: N | None = None
         """The node for new requests. It keeps this role after a failure, until a better node is found."""
-        self._random = random
+        self.random = random
         self._log = log
+        self._on_failed = on_failed
         self._alternative: N | None = None
         """A node with a leader, which replaces `current` if the next probe still finds none there."""
         self._probes: dict[N, asyncio.Task[None]] = {}
         self._search_task: asyncio.Task[None] | None = None
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._is_closed = False
+        self.is_closed = False
 
     def set_nodes(self, nodes: Sequence[N]) -> None:
         """Replace the known nodes. Repeatable attempts on a removed node are abandoned."""
@@ -167,7 +177,7 @@ class Failover(Generic[N]):
 
     def close(self) -> list[asyncio.Task[None]]:
         """Stop probing, and make `choose` return `None`. Return the cancelled tasks, which the caller may await."""
-        self._is_closed = True
+        self.is_closed = True
         tasks = [task for task in (*self._probes.values(), self._search_task) if task is not None]
         for task in tasks:
             task.cancel()
@@ -180,8 +190,8 @@ class Failover(Generic[N]):
 
     async def choose(self, deadline_s: float = inf) -> N | None:
         """Wait until `current` responds, with or without a leader. Return it, or `None` at the deadline."""
-        while not self._is_closed:
-            self._start_search()
+        while not self.is_closed:
+            self.start_search()
             if self.current is not None and self.current.health >= Health.LEADERLESS:
                 return self.current
             if not await self.wait_for_change(deadline_s):
@@ -239,13 +249,13 @@ class Failover(Generic[N]):
     def have_all_failed(self) -> bool:
         return all(node.health is Health.FAILED for node in self.nodes)
 
-    def describe(self) -> str:
-        """Name the nodes that were tried, each with its problem, for an error message."""
-        tried = [
-            f"{node.name} ({node.problem or ('reachable' if node.health is Health.HEALTHY else 'no response')})"
-            for node in self.nodes
-            if node.health is not Health.UNKNOWN or node in self._probes
-        ]
+    def describe(self, request_problems: Mapping[N, str] | None = None) -> str:
+        """Name the nodes that were tried, for an error message. Each has its own problem, or that of one request."""
+        tried = []
+        for node in self.nodes:
+            if node.health is not Health.UNKNOWN or node in self._probes:
+                default = "reachable" if node.health is Health.HEALTHY else "no response"
+                tried.append(f"{node.name} ({node.problem or (request_problems or {}).get(node, default)})")
         return f"tried {', '.join(tried) or 'no node yet'}"
 
     # --- probes ------------------------------------------------------------------------------
@@ -257,7 +267,7 @@ class Failover(Generic[N]):
             node.has_unanswered_attempt = False
             node.ticks_since_probe = node.silent_ticks = 0
             task = self._probes[node] = asyncio.create_task(self._run_probe(node))
-            if self._is_closed:
+            if self.is_closed:
                 task.cancel()
             self._start_timer()
         return task
@@ -277,7 +287,7 @@ class Failover(Generic[N]):
             task.cancel()
 
     def _start_timer(self) -> None:
-        if self._timer is None and not self._is_closed:
+        if self._timer is None and not self.is_closed:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(TICK_S, self._tick, loop.time())
 
@@ -296,7 +306,7 @@ class Failover(Generic[N]):
             elif node is not self.current:
                 node.on_unused()
             if node.attempts and node.problem:
-                self._start_search()
+                self.start_search()
         self._abandon_attempts()
 
     def _count_silence(self, node: N, previous_tick_s: float) -> None:
@@ -316,6 +326,8 @@ class Failover(Generic[N]):
                 self._log.info("cannot use %s: %s", node.name, problem)
             if node is self.current:
                 self._on_current_changed()
+            if health is Health.FAILED and previous >= Health.LEADERLESS and self._on_failed is not None:
+                self._on_failed(node)
 
     def _on_current_changed(self) -> None:
         assert self.current is not None
@@ -325,7 +337,7 @@ class Failover(Generic[N]):
                 self._search_task.cancel()
                 self._search_task = None
         else:
-            self._start_search()
+            self.start_search()
         # The caller may be inside an attempt, and must not cancel its own task.
         asyncio.get_running_loop().call_soon(self._abandon_attempts)
         self._wake_waiters()
@@ -355,9 +367,10 @@ class Failover(Generic[N]):
                 if may_end and node.health < required <= self.current.health:
                     attempt.abandon()
 
-    def _start_search(self) -> None:
+    def start_search(self) -> None:
+        """Look for a better node in the background, unless `current` is healthy."""
         is_needed = self.current is None or self.current.health is not Health.HEALTHY
-        if is_needed and self._search_task is None and not self._is_closed:
+        if is_needed and self._search_task is None and not self.is_closed:
             self._search_task = asyncio.create_task(self._search())
 
     async def _search(self) -> None:
@@ -366,7 +379,7 @@ class Failover(Generic[N]):
             # A short election should not make every client connect to every node.
             await asyncio.sleep(STAGGER_S)
             await asyncio.wait([self.probe(self.current)], timeout=STAGGER_S)
-        backoff = Backoff(0.1, 0.4, self._random)
+        backoff = Backoff(0.1, 0.4, self.random)
         while True:
             start = self.nodes.index(self.current) + 1 if self.current in self.nodes else 0
             for node in sorted(self.nodes[start:] + self.nodes[:start], key=lambda each: each.health is Health.FAILED):

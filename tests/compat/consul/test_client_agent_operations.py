@@ -43,7 +43,7 @@ def test_address_of_another_program_is_reported_and_skipped(server: Agent, tmp_p
             with client_agent(tmp_path / "misled", [], retry_join=[address]) as host:
                 host.wait_for_log("cannot send a heartbeat")
                 response = host.api.call("GET", "kv/key")
-                assert response.status == 500 and f"{address}: this is not the Consul API" in response.body
+                assert response.status == 500 and f"{address} (this is not the Consul API" in response.body
                 host.write("more.json", {"retry_join": [server.address]})
                 host.api.put("agent/reload")
                 host.wait_until_joined()

@@ -183,7 +183,7 @@ MUTANTS: Final = (
         "Linearizability: a client agent sends a write with an unknown outcome to the next server",
         Change(
             f"{_AGENT}.servers",
-            "if not call.is_idempotent and not isinstance(error, ConnectionRefusedError):",
+            "if not call.is_idempotent and was_sent(error):",
             "if False:",
         ),
         check="linearizability",

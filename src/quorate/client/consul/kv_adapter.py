@@ -9,25 +9,31 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
 from http import HTTPStatus
+from random import SystemRandom
 from typing import Any, Final, NoReturn, Self
 from urllib.parse import quote, urlsplit
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
+from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
-from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.net.failover import Failover
+from quorate.net.http1.client import ClientResponse, HttpClient, was_sent
+from quorate.net.http1.failover import HttpNode, NodeRotation
+from quorate.net.wire.consul import LEADER_PATH, reports_no_leader
 
+LOG: Final = logging.getLogger("quorate.client.consul")
 SCHEME: Final = "consul://"
 DEFAULT_PORT: Final = 8500
 LOCAL_CLUSTER: Final = "127.0.0.1:8500,127.0.0.1:8501,127.0.0.1:8502"
 """The Consul addresses of the cluster that `quorate up` starts."""
 TIMEOUT_S: Final = 10.0
-RETRY_DELAY_S: Final = 0.2
 WATCH_WAIT_S: Final = 30
-"""The duration of one blocking query. It bounds the time for which a watch stays with a server that is stuck."""
+"""The duration of one blocking query."""
 NO_LEADER: Final = "No cluster leader"
 NOT_CONSUL: Final = "the server does not provide the Consul API"
 
@@ -43,28 +49,42 @@ def parse_address(address: str) -> list[tuple[str, int]]:
     return [(part.hostname or "", part.port or DEFAULT_PORT) for part in parts]
 
 
+class _Server(HttpNode):
+    """A Consul server or agent."""
+
+    async def has_leader(self) -> bool:
+        response = await self.get_status(LEADER_PATH, {})
+        return response is None or not reports_no_leader(response)
+
+
 class ConsulKVClient:
     """A Consul client with the key-value methods of `AsyncClient`.
 
     As with `AsyncClient`, a failed request raises `Refused` or `OutcomeUnknown`.
     """
 
-    def __init__(self, address: str, tls: ssl.SSLContext | None = None, token: str = "") -> None:
+    def __init__(
+        self, address: str, tls: ssl.SSLContext | None = None, token: str = "", *, random: RandomSource | None = None
+    ) -> None:
         """Create a client without connecting yet. Raises ValueError if the address or the ACL token is invalid."""
         if not (token.isascii() and token.isprintable()):
             raise ValueError("the Consul token must consist of printable ASCII characters")
-        self._clients = [HttpClient(host, port, tls) for host, port in parse_address(address)]
-        """The first one is tried first."""
+        servers = [_Server(HttpClient(host, port, tls)) for host, port in parse_address(address)]
+        self._failover = Failover(servers, random or SystemRandom(), LOG)
         self._headers = {"x-consul-token": token} if token else {}
-        self.server = ""
-        """The `host:port` of the server in use, or an empty string if none has accepted a connection."""
+
+    @property
+    def server(self) -> str:
+        """The `host:port` of the server in use, or an empty string if none has responded yet."""
+        return "" if self._failover.current is None else self._failover.current.name
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        for client in self._clients:
-            await client.close()
+        await asyncio.gather(*self._failover.close(), return_exceptions=True)
+        for server in self._failover.nodes:
+            await server.client.close()
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -125,8 +145,10 @@ class ConsulKVClient:
         while True:
             index = response.headers.get("x-consul-index", "1")
             try:
-                response = await self._request("GET", f"{path}&index={quote(index)}", WATCH_WAIT_S + TIMEOUT_S)
+                response = await self._request("GET", f"{path}&index={quote(index)}", WATCH_WAIT_S)
             except Unavailable:
+                if self._failover.is_closed:
+                    raise
                 continue
             entries, previous = _entries(response), revisions
             revisions = {entry.key: entry.revision for entry in entries}
@@ -161,41 +183,37 @@ class ConsulKVClient:
             raise Refused(problem)
         return None
 
-    async def _request(self, method: str, path: str, timeout_s: float = TIMEOUT_S, body: bytes = b"") -> ClientResponse:
-        """Return the first response with the status 200, 404 or 409, trying the servers in turn."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + timeout_s
-        while True:
-            for _ in range(len(self._clients)):
-                try:
-                    return await self._attempt(method, path, body, timeout_s)
-                except Unavailable as error:
-                    problem = str(error)
-                    self._clients.append(self._clients.pop(0))
-            if not self.server or loop.time() >= deadline_s:
-                raise Unavailable(problem)
-            await asyncio.sleep(RETRY_DELAY_S)
+    async def _request(self, method: str, path: str, wait_s: float = 0, body: bytes = b"") -> ClientResponse:
+        """Return the first response with the status 200, 404 or 409. `wait_s` is the duration of a blocking query."""
+        deadline_s = asyncio.get_running_loop().time() + wait_s + TIMEOUT_S
+        rotation, is_read = NodeRotation(self._failover), method == "GET"
+        while (server := await rotation.next_node(deadline_s, may_give_up=not self.server)) is not None:
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    with self._failover.attempt(server, can_repeat=is_read, is_stream=wait_s > 0):
+                        response = await server.client.request(method, path, self._headers, body)
+                return _check_status(response, is_read)
+            except Unavailable as error:
+                rotation.on_refusal(server, str(error))
+            except OSError as error:  # includes TimeoutError
+                rotation.on_error(server, error)
+                if not is_read and was_sent(error):
+                    raise OutcomeUnknown(f"{server.name} did not confirm the write; {rotation.describe()}") from error
+        raise Unavailable(f"no server could serve the request; {rotation.describe()}")
 
-    async def _attempt(self, method: str, path: str, body: bytes, timeout_s: float) -> ClientResponse:
-        """Send a request to the first server. Raises `Unavailable` if it is safe to try another one."""
-        client, failure = self._clients[0], Unavailable if method == "GET" else OutcomeUnknown
-        previous_server, self.server = self.server, client.host
-        try:
-            async with asyncio.timeout(timeout_s):
-                response = await client.request(method, path, self._headers, body)
-        except ConnectionRefusedError as error:
-            self.server = previous_server
-            raise Unavailable(f"{client.host}: {error}") from error
-        except OSError as error:
-            raise failure(f"{client.host}: {str(error) or 'timed out'}") from error
-        if response.status == HTTPStatus.NOT_FOUND and "x-consul-index" not in response.headers:
-            raise Refused(NOT_CONSUL)  # Otherwise a wrong port would look like a missing key.
-        if response.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
-            return response
-        problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
-        if problem == NO_LEADER or response.status == HTTPStatus.TOO_MANY_REQUESTS:
-            raise Unavailable(problem)
-        raise (failure if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else Refused)(problem)
+
+def _check_status(response: ClientResponse, is_read: bool) -> ClientResponse:
+    """Return a response or raise its error, which is `Unavailable` if it is safe to try another server."""
+    if response.status == HTTPStatus.NOT_FOUND and "x-consul-index" not in response.headers:
+        raise Refused(NOT_CONSUL)  # Otherwise a wrong port would look like a missing key.
+    if response.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
+        return response
+    problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
+    if problem == NO_LEADER or response.status == HTTPStatus.TOO_MANY_REQUESTS:
+        raise Unavailable(problem)
+    if response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+        raise Refused(problem)
+    raise (Unavailable if is_read else OutcomeUnknown)(problem)
 
 
 def _path(key: str) -> str:

@@ -12,8 +12,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.client.objects.node_pool import ObjectsNode
 from quorate.net.http1.batch import MAX_BATCH_REQUESTS, BatchedRequest, BatchedResponse
-from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.net.http1.client import ClientResponse
 
 MAX_BATCHED_BYTES: Final = 1_500
 """Larger requests are sent singly. Even if every byte is escaped, a full batch stays within `MAX_BATCH_BYTES`."""
@@ -24,7 +25,7 @@ REFUSAL_PAUSE_S: Final = 10.0
 
 _decode_responses: Final = msgspec.json.Decoder(list[BatchedResponse]).decode
 
-BatchKey: TypeAlias = tuple[HttpClient, bool, bool, tuple[tuple[str, str], ...]]
+BatchKey: TypeAlias = tuple[ObjectsNode, bool, bool, tuple[tuple[str, str], ...]]
 """What the requests of a batch share: the node, whether they need a leader, whether they are in doubt, and headers."""
 
 
@@ -82,7 +83,7 @@ class Batcher:
         self._send: Final = send
         self._open: Final[dict[BatchKey, Batch]] = {}
         self._tasks: Final[dict[asyncio.Task[None], Batch]] = {}
-        self._counts: Final[Counter[HttpClient]] = Counter()
+        self._counts: Final[Counter[ObjectsNode]] = Counter()
         self._paused_until_s = 0.0
         self.expects_more = False
         """Whether the latest batch had several requests, so that even the first of the next ones should wait."""

@@ -1,39 +1,74 @@
-"""Tracks the nodes that serve replicated objects, and chooses the node for each attempt of a request."""
+"""Discovers the nodes that serve replicated objects, and routes the first attempt of each request.
+
+A request prefers its shard's leader, a replica, or a node in the client's zone. These are only hints: the client's own
+knowledge of a node (`quorate.net.failover`) comes first, because a leader may be reachable for its peers alone.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import ssl
-from collections.abc import Callable, Coroutine, Sequence
-from typing import (
-    Any,
-    Final,
-    Literal,
-    get_args,
-)
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from http import HTTPStatus
+from math import inf
+from types import MappingProxyType
+from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
 import msgspec
 
+from quorate.client.objects.errors import parse_problem
 from quorate.client.shared.slot_cache import SlotCache
+from quorate.common.backoff import Backoff
 from quorate.common.runtime.random_source import RandomSource
 from quorate.common.security.tls_context import default_context
+from quorate.net.failover import Failover, Health
 from quorate.net.http1.client import HttpClient
+from quorate.net.http1.failover import HttpNode
 
 EventualConsistency = Literal["one", "session", "quorum", "all"]
 HttpClientFactory = Callable[[str, int, ssl.SSLContext | None], HttpClient]
 
+LOG: Final = logging.getLogger("quorate.client.objects")
 DEFAULT_ADDRESS: Final = "http://localhost:8000"
 MAX_DISCOVERY_INTERVAL_S: Final = 60.0
-PROBE_INTERVAL_S: Final = 1.0
-"""After this long without a response, the client probes the node. The probe has the same timeout."""
+MAX_RECHECK_INTERVAL_S: Final = 10.0
+"""The longest time between the probes of a node that requests would prefer, but that the client has left."""
+REQUIRE_LEADER: Final[Mapping[str, str]] = MappingProxyType({"quorate-require-leader": "true"})
+"""Makes a node without a leader reject a request immediately, which leaves time to try the other nodes."""
 
 
 class _NodeList(msgspec.Struct):
     """The URLs of the cluster's nodes, as the replicated-object client receives them from `/-/nodes`."""
 
     nodes: list[str]
+    zone: str = ""
+    """The zone of the responding node, which the client may know by another URL."""
+    zones: dict[str, str] = {}
+
+
+class ObjectsNode(HttpNode):
+    """A node that serves replicated objects."""
+
+    def __init__(self, client: HttpClient, auth_headers: Mapping[str, str], random: RandomSource) -> None:
+        super().__init__(client)
+        self._auth_headers = auth_headers
+        self.zone = ""
+        self.rechecks: Final = Backoff(1.0, MAX_RECHECK_INTERVAL_S, random)
+        self.next_recheck_s = -inf
+
+    async def has_leader(self) -> bool:
+        response = await self.get_status("/-/nodes", {**self._auth_headers, **REQUIRE_LEADER})
+        if response is None or response.status != HTTPStatus.SERVICE_UNAVAILABLE:
+            self.rechecks.reset()
+            return True
+        # A node that only lacks a leader still serves eventually consistent objects, unlike one with a hung disk.
+        response = await self.get_status("/-/nodes", self._auth_headers)
+        if response is not None and response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            raise ConnectionError(parse_problem(response).detail.removeprefix("not executed: "))
+        return False
 
 
 class NodePool:
@@ -48,31 +83,34 @@ class NodePool:
         create_client: HttpClientFactory = HttpClient,
     ) -> None:
         """Each item of `urls` may list several URLs with commas. Raises `ValueError` if one is invalid."""
-        self._nodes = [_make_http_client(url.strip(), tls, create_client) for item in urls for url in item.split(",")]
-        if not self._nodes:
-            raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')
-        self._configured_count = len(self._nodes)
-        """The nodes that the caller gave come first, and are never forgotten. The others were discovered."""
-        self._responsive = [*self._nodes]
-        """The nodes over which reads are spread. One that is new or has failed must first respond to a probe."""
         self._tls = tls
         self._create_client: Final = create_client
         self.random: Final = random
         self.auth_headers: Final = auth_headers
+        self._configured: Final = [self._make_node(url.strip()) for item in urls for url in item.split(",")]
+        """The nodes that the caller gave, which are never forgotten."""
+        if not self._configured:
+            raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')
+        self.failover: Final = Failover(self._configured, random, LOG, self._on_node_failed)
+        if len(self._configured) == 1:  # There is no choice, so the first request need not wait for a probe.
+            self.failover.current = self._configured[0]
+            self.failover.current.health = Health.HEALTHY
+        self._zone = ""
+        """The zone of the first configured node that has responded, which is taken to be the client's own."""
+        self._nearby = self._configured
+        """The nodes in that zone. In a cluster without zones, these are all nodes."""
         self._discovery_task: asyncio.Task[None] | None = None
         self._next_discovery_s = 0.0
         """Loop time of the next node discovery. The interval starts short, because nodes may still be starting."""
-        self._discovery_interval_s = 1.0
-        self._node_index = 0
-        """Selects the node for writes and strong reads. It advances when that node fails."""
-        self._eventual_nodes: dict[str, HttpClient] = dict.fromkeys(get_args(EventualConsistency), self._nodes[0])
+        self._discoveries: Final = Backoff(1.0, MAX_DISCOVERY_INTERVAL_S, random)
+        self._eventual_nodes: dict[str, ObjectsNode] = {}
         """The node for eventually consistent objects, by level. Level `one` stays on a node that is cut off."""
-        self.slots = SlotCache(self._node_for_url, self.auth_headers)
+        self.slots: Final = SlotCache(self._node_for_url, self.auth_headers, random)
         self.is_closed = False
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def __len__(self) -> int:
-        return len(self._nodes)
+        return len(self.failover.nodes)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that holds a connection, and that `close` cancels."""
@@ -84,94 +122,110 @@ class NodePool:
     async def close(self) -> None:
         self.is_closed = True
         self.slots.close()
-        if self._discovery_task is not None:
-            self._discovery_task.cancel()
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        for node in self._nodes:
-            await node.close()
+        await asyncio.gather(*self._tasks, *self.failover.close(), return_exceptions=True)
+        for node in self.failover.nodes:
+            await node.client.close()
 
     # --- routing -----------------------------------------------------------------------------
 
-    def choose(self, slot: int | None, read_index: int | None) -> HttpClient:
-        """Return the slot's leader if it is known, else the node for a weak read, else the node for writes."""
-        if slot is not None and (leader := self.slots.leader_of(slot)) is not None:
+    def choose(self, slot: int | None, read_index: int | None) -> ObjectsNode | None:
+        """Return the slot's leader, else the node for a weak read, else the current node. None if none is healthy."""
+        if (current := self.failover.current) is None:
+            return None
+        leader = None if slot is None else self.slots.leader_of(slot)
+        if leader is not None and (read_index is None or leader.zone == self._zone) and self._check(leader):
             return leader
-        if read_index is not None and self._responsive:
-            return self._responsive[read_index % len(self._responsive)]
-        return self._nodes[self._node_index % len(self._nodes)]
+        if read_index is not None:
+            if self._check(node := self._nearby[read_index % len(self._nearby)]):
+                return node
+            if healthy := [node for node in self._nearby if node.health is Health.HEALTHY]:
+                return healthy[read_index // len(self._nearby) % len(healthy)]
+        return current if current.health is Health.HEALTHY else None
 
-    def fail_over(self) -> None:
-        """Send writes and strong reads to the next node."""
-        self._node_index += 1
-
-    def choose_eventual(self, slot: int | None, level: str) -> HttpClient:
-        """Return the first node to try for an eventually consistent class, which is a replica if one is known."""
+    def choose_eventual(self, slot: int | None, level: str) -> ObjectsNode | None:
+        """Return the first node to try for an eventually consistent class, preferably a replica in this zone."""
+        if self.failover.current is None:
+            return None
         replica = self.slots.replica_of(slot) if slot is not None and self.slots else None
-        return replica or self._eventual_nodes.get(level, self._nodes[0])
+        preferred = self._eventual_nodes.get(level, self._configured[0])
+        for node in (replica, preferred):
+            if node is not None and node.zone == self._zone and self._check(node, Health.LEADERLESS):
+                return node
+        required = Health.LEADERLESS if level == "one" else Health.HEALTHY
+        for node in (*self._nearby, preferred):
+            if self._check(node, required):
+                self._eventual_nodes[level] = node
+                return node
+        return None
 
-    def prefer_eventual(self, level: str, node: HttpClient) -> None:
-        """Try this node first at a consistency level, unless it has left the cluster."""
-        if node in self._nodes:
-            self._eventual_nodes[level] = node
+    def prefer_eventual(self, level: str, node: ObjectsNode) -> None:
+        """Try this node first at a consistency level."""
+        self._eventual_nodes[level] = node
 
-    def node_after(self, node: HttpClient) -> HttpClient:
-        return self._nodes[(self._nodes.index(node) + 1) % len(self._nodes) if node in self._nodes else 0]
+    def _check(self, node: ObjectsNode, required: Health = Health.HEALTHY) -> bool:
+        """Return whether a node is healthy enough. If not, probe it now and then, so that requests can return to it."""
+        if node.health >= required:
+            return True
+        if (now_s := asyncio.get_running_loop().time()) >= node.next_recheck_s and node in self.failover.nodes:
+            node.next_recheck_s = now_s + node.rechecks.next_delay_s()
+            self.failover.probe(node)
+        return False
 
-    def avoid(self, node: HttpClient) -> None:
-        """Send a node no first attempts of reads or of directly routed requests, until a probe has reached it."""
-        self.slots.avoid(node)
-        if node in self._responsive:
-            self._responsive.remove(node)
-        for level, preferred in self._eventual_nodes.items():
-            if preferred is node:
-                self._eventual_nodes[level] = self.node_after(node)
+    def _on_node_failed(self, failed: ObjectsNode) -> None:
+        """Probe the other nodes at once. After the loss of a zone, requests would otherwise wait for each in turn."""
+        self.slots.forget(failed)
+        current, nodes = self.failover.current, self.failover.nodes
+        if current is not None and current is not failed and failed in nodes:
+            LOG.warning("failing over from %s to %s: %s", failed.name, current.name, failed.problem)
+        for node in nodes:
+            if node.health >= Health.LEADERLESS:
+                self.failover.probe(node)
 
     # --- discovery ---------------------------------------------------------------------------
 
-    def discover_if_due(self, node: HttpClient, now_s: float) -> None:
+    def discover_if_due(self, node: ObjectsNode, now_s: float) -> None:
         if now_s >= self._next_discovery_s and not self.is_closed:
             if self._discovery_task is not None:
                 self._discovery_task.cancel()
-            self._next_discovery_s = now_s + self._discovery_interval_s
-            self._discovery_interval_s = min(2 * self._discovery_interval_s, MAX_DISCOVERY_INTERVAL_S)
-            self._discovery_task = asyncio.create_task(self._discover_nodes(node))
+            self._next_discovery_s = now_s + self._discoveries.next_delay_s()
+            self._discovery_task = self.spawn(self._discover_nodes(node))
 
-    async def _discover_nodes(self, node: HttpClient) -> None:
+    async def _discover_nodes(self, node: ObjectsNode) -> None:
         """Fetch the URLs of the other nodes, so that the client can fail over if this one dies.
 
         Removed nodes are forgotten, because failover would try each of them, and their addresses may be reused.
         """
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            response = await node.request("GET", "/-/nodes", self.auth_headers)
-            urls = msgspec.json.decode(response.body, type=_NodeList).nodes
-            members = [self._node_for_url(url) for url in urls if node.may_refer_to(url)]
-            for removed in [other for other in self._nodes[self._configured_count :] if other not in members]:
-                await self._forget(removed)
-            await asyncio.gather(*[self._check_responsive(other) for other in self._nodes])
+            response = await node.client.probe("/-/nodes", self.auth_headers)
+            listing = msgspec.json.decode(response.body, type=_NodeList)
+            members = {self._node_for_url(url): url for url in listing.nodes if node.client.may_refer_to(url)}
+            for member, url in members.items():
+                member.zone = listing.zones.get(url, "")
+            node.zone = listing.zone
+            self._set_nodes([*dict.fromkeys([*self._configured, *members])])
 
-    async def _forget(self, node: HttpClient) -> None:
-        if node in self._nodes:
-            position, current = self._nodes.index(node), self._node_index % len(self._nodes)
-            del self._nodes[position]
-            self._node_index = current - (position < current)
-            self.avoid(node)
-            await node.close()
+    def _set_nodes(self, nodes: list[ObjectsNode]) -> None:
+        for node in self.failover.nodes:
+            if node not in nodes:
+                node.client.close_idle()
+        self.failover.set_nodes(nodes)
+        self._zone = next((node.zone for node in self._configured if node.zone and node.last_received_s > -inf), "")
+        self._nearby = [node for node in nodes if node.zone == self._zone] or nodes
+        for node in nodes:
+            self._check(node)
 
-    async def _check_responsive(self, node: HttpClient) -> None:
-        if node not in self._responsive:
-            response = await node.probe("/-/nodes", self.auth_headers, PROBE_INTERVAL_S)
-            if response is not None and node in self._nodes and node not in self._responsive:
-                self._responsive.append(node)
-
-    def _node_for_url(self, url: str) -> HttpClient:
-        """Return the client for a URL that a node has advertised, and add it to the known nodes if it is new."""
-        new = _make_http_client(url, self._tls, self._create_client)
-        node = next((node for node in self._nodes if node.url == new.url), new)
+    def _node_for_url(self, url: str) -> ObjectsNode:
+        """Return the node for an advertised URL, and add it to the known nodes if it is new."""
+        new = self._make_node(url)
+        node = next((node for node in self.failover.nodes if node.client.url == new.client.url), new)
         if node is new:
-            self._nodes.append(node)
+            self.failover.set_nodes([*self.failover.nodes, node])
         return node
+
+    def _make_node(self, url: str) -> ObjectsNode:
+        return ObjectsNode(_make_http_client(url, self._tls, self._create_client), self.auth_headers, self.random)
 
 
 def _make_http_client(url: str, tls: ssl.SSLContext | None, create_client: HttpClientFactory) -> HttpClient:

@@ -5,18 +5,14 @@ A request for a strongly consistent object carries an idempotency key, and is re
 
 Replicas of an eventually consistent object cannot recognize a retry, so a write to one moves to another node only if it
 was certainly not executed. A frozen or powered-off machine does not close its connections, and a write that is sent to
-it has an unknown outcome. The client therefore pings a node before such a write, unless the node has just responded.
+it has an unknown outcome. The client therefore probes a node before such a write, unless it has just responded.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
-from http import HTTPStatus
-from types import MappingProxyType
 from typing import (
     Final,
     get_args,
@@ -27,7 +23,7 @@ import msgspec
 
 from quorate.client.objects.batcher import MAX_BATCHED_BYTES, Batch, Batcher
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
-from quorate.client.objects.node_pool import PROBE_INTERVAL_S, EventualConsistency, NodePool
+from quorate.client.objects.node_pool import REQUIRE_LEADER, EventualConsistency, NodePool, ObjectsNode
 from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.client.objects.tracing import traced, with_trace_headers
 from quorate.client.shared.causal_session import CausalSession
@@ -41,18 +37,16 @@ from quorate.errors import (
     Unavailable,
 )
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
-from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
-from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.net.http1.client import ClientResponse, was_sent
+from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import PrimaryChooser, key_slot, primary_slot
 
-INITIAL_BACKOFF_S: Final = 0.02
-MAX_BACKOFF_S: Final = 0.5
-MAX_SILENCE_S: Final = 1.0
-"""A write that cannot be resent is preceded by a ping if the node's last response is older than this."""
+CATCH_UP_TIMEOUT_S: Final = 1.0
+"""How long a node may take to catch up for a weak read, while other nodes remain to be tried."""
 MIN_DEADLINE_MARGIN_S: Final = 0.1
 """The timeout that is sent to a node is at least this much shorter than the client's own, so that the node's definite
 response arrives in time. A node checks its deadlines every 50 ms, and the response needs time to travel. The margin is
@@ -60,18 +54,6 @@ capped at half of the timeout.
 """
 DEADLINE_MARGIN_RATIO: Final = 0.03
 """The margin as a fraction of the timeout, used if that is larger than `MIN_DEADLINE_MARGIN_S`."""
-
-REQUIRE_LEADER: Final[Mapping[str, str]] = MappingProxyType({"quorate-require-leader": "true"})
-"""Makes a node without a leader reject a request immediately, which leaves time to try the other nodes."""
-
-
-class _Attempt(msgspec.Struct, frozen=True):
-    """A request that is in flight to one node."""
-
-    node: HttpClient
-    timeout: asyncio.Timeout
-    needs_leader: bool
-    can_resend: bool
 
 
 class _Request:
@@ -127,12 +109,9 @@ class RequestSender:
         self._wall_clock = wall_clock
         self._random = nodes.random
         self._primaries = PrimaryChooser(self._random, nodes.slots.range_of)
-        self._in_flight: set[asyncio.Timeout] = set()
-        self._probes: dict[tuple[HttpClient, bool], asyncio.Task[bool]] = {}
+        self._in_flight = 0
 
     async def close(self) -> None:
-        for probe in self._probes.values():
-            probe.cancel()
         await self._batcher.close()
         await self._nodes.close()
 
@@ -160,39 +139,38 @@ class RequestSender:
         """Send a request, retrying on other nodes until its outcome is known or the timeout expires.
 
         `key` is the object's key, and is empty for a transaction or a listing. `start_index` selects the first node to
-        try for a read that needs no leader. With `None`, the request goes to the node that responded last. The leader
-        of the request's shard, if it is known, takes precedence over both. `own_key` is the caller's idempotency key.
+        try for a read that needs no leader. With `None`, the request goes to the current node. The leader of the
+        request's shard may take precedence (`NodePool.choose`). `own_key` is the caller's idempotency key.
         """
         if self._nodes.is_closed:
             raise ClientClosed("the client is closed")
         loop = asyncio.get_running_loop()
-        deadline_s, attempts, backoff_s = loop.time() + self._timeout_s, 0, INITIAL_BACKOFF_S
+        deadline_s, attempts, needs_leader = loop.time() + self._timeout_s, 0, start_index is None
         request = _Request(method, path, key, body, own_key)
         request.id, retries = own_key or self._new_request_id(request), request.retries
-        last_error: QuorateError = Unavailable("no node could be contacted in time")
-        reported_outage = ""
-        # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
-        while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
+        rotation = NodeRotation(self._nodes.failover, needs_leader=needs_leader)
+        outage: QuorateError | None = None
+        slot = request.slot() if self._nodes.slots else None
+        node = self._nodes.choose(slot, start_index) or await rotation.next_node(deadline_s)
+        while node is not None:
             attempts += 1
-            slot = request.slot() if self._nodes.slots and attempts == 1 else None
-            node = self._nodes.choose(slot, start_index if attempts == 1 else None)
             try:
                 response = None
                 if attempts == 1 and self._should_batch(request, headers):
-                    shared = node, start_index is None, retries.is_in_doubt, tuple(headers.items())
+                    shared = node, needs_leader, retries.is_in_doubt, tuple(headers.items())
                     part = BatchedRequest("GET" if method == "GET" else "POST", path, request.id, body.decode())
                     response = await self._batcher.add(shared, part, deadline_s)
-                    remaining_s = deadline_s - loop.time()
                 if response is None:
-                    own = self._attempt_headers(remaining_s, attempts, start_index is None, retries.is_in_doubt)
+                    own = self._attempt_headers(deadline_s - loop.time(), attempts, needs_leader, retries.is_in_doubt)
                     own |= {"idempotency-key": request.id, **headers} if request.id else headers
-                    response = await self._send(node, method, path, with_trace_headers(own), body, deadline_s)
+                    response = await self._send(
+                        node, method, path, with_trace_headers(own), body, deadline_s, needs_leader
+                    )
                 else:
                     self._learn(node, response, None)
             except OSError as error:  # includes TimeoutError
-                self._nodes.avoid(node)
-                last_error = _connection_error(node, error, reported_outage)
-                retries.on_no_response(was_sent=_was_sent(error))
+                rotation.on_error(node, error)
+                retries.on_no_response(was_sent=was_sent(error))
             else:
                 self._nodes.discover_if_due(node, loop.time())  # Even a node without a leader knows the other nodes.
                 if response.status == 200:
@@ -200,16 +178,14 @@ class RequestSender:
                         self._learn_key_parameter(path, response)
                     return response
                 problem = parse_problem(response)
-                last_error, reported_outage = error_from_problem(problem), problem.detail
-                if self._prepare_retry(request, problem, last_error) is NextStep.CORRECT_CLOCK:
-                    continue
-                if slot is not None:
-                    self._nodes.slots.on_unavailable(slot)
-            if start_index is None or attempts > 1:
-                self._nodes.fail_over()
-            if attempts >= len(self._nodes):
-                await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                outage = error_from_problem(problem)
+                if self._prepare_retry(request, problem, outage) is not NextStep.CORRECT_CLOCK:
+                    rotation.on_refusal(node, problem.code)
+                    if slot is not None and attempts == 1:
+                        self._nodes.slots.on_unavailable(slot)
+            # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
+            node = await rotation.next_node(deadline_s - self._margin_s)
+        last_error = _unavailable(outage, rotation)
         if retries.is_in_doubt:
             raise request.unknown_outcome(f"no response within {self._timeout_s:g} s", last_error) from last_error
         raise last_error
@@ -218,7 +194,7 @@ class RequestSender:
         node_timeout_s = min(max(remaining_s - self._margin_s, 0), MAX_TIMEOUT_S)
         if not needs_leader and attempt < len(self._nodes):
             # A partitioned node may never catch up far enough to serve this read.
-            node_timeout_s = min(node_timeout_s / 2, PROBE_INTERVAL_S)
+            node_timeout_s = min(node_timeout_s / 2, CATCH_UP_TIMEOUT_S)
         return {
             **(REQUIRE_LEADER if needs_leader else {}),
             **self._nodes.auth_headers,
@@ -242,7 +218,9 @@ class RequestSender:
         remaining_s = batch.deadline_s - asyncio.get_running_loop().time()
         headers = self._attempt_headers(remaining_s, 1, needs_leader, in_doubt) | dict(shared_headers)
         body = msgspec.json.encode(batch.requests)
-        return self._send(node, "POST", BATCH_PATH, headers, body, batch.deadline_s, on_data=batch.on_data)
+        return self._send(
+            node, "POST", BATCH_PATH, headers, body, batch.deadline_s, needs_leader, on_data=batch.on_data
+        )
 
     def _prepare_retry(self, request: _Request, problem: ProblemBody, error: QuorateError) -> NextStep:
         """Raise the request's final error if there is one. Otherwise, replace the request id if that helps."""
@@ -279,67 +257,62 @@ class RequestSender:
         headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
             headers["quorate-token"] = str(session.token(slot))
-        node = self._nodes.choose_eventual(slot, level)
-        needs_ping = method != "GET" and self._timeout_s > PROBE_INTERVAL_S  # A shorter timeout leaves no time for one.
-        attempts, backoff_s, reported_outage = 0, INITIAL_BACKOFF_S, ""
-        last_error: QuorateError = Unavailable("no node could be contacted in time")
-        while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
+        needs_majority = level in ("quorum", "all")  # A node without a leader is probably cut off from the majority.
+        rotation = NodeRotation(self._nodes.failover, needs_leader=needs_majority)
+        attempts = 0
+        outage: QuorateError | None = None
+        node = first = self._nodes.choose_eventual(slot, level)
+        if node is None or (method != "GET" and not await self._may_receive_write(node)):
+            node = await rotation.next_node(deadline_s)
+        while node is not None:
             attempts += 1
             try:
-                if needs_ping and not node.has_responded_within(MAX_SILENCE_S):
-                    # Each pass over the nodes waits longer, because they may all be slow.
-                    ping_timeout_s = PROBE_INTERVAL_S * math.ceil(attempts / len(self._nodes))
-                    await self._ping(node, min(ping_timeout_s, remaining_s / 2))
                 # A node on the minority side may wait for replicas until its timeout, so leave time for the others.
                 node_timeout_s = (deadline_s - loop.time() - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
                 headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
-                response = await self._send(node, method, path, with_trace_headers(headers), body, deadline_s, session)
+                response = await self._send(
+                    node, method, path, with_trace_headers(headers), body, deadline_s, needs_majority, session
+                )
             except OSError as error:  # includes TimeoutError
-                self._nodes.avoid(node)
-                last_error = _connection_error(node, error, reported_outage)
-                if method != "GET" and _was_sent(error):
-                    raise _unknown_eventual_write(method, path, str(last_error)) from error
+                rotation.on_error(node, error)
+                if method != "GET" and was_sent(error):
+                    raise _unknown_eventual_write(method, path, rotation.describe()) from error
             else:
                 self._nodes.discover_if_due(node, loop.time())
                 if response.status == 200:
-                    if attempts > 1:
+                    if node is not first:
                         self._nodes.prefer_eventual(level, node)
                     return response
                 problem = parse_problem(response)
-                last_error = error_from_problem(problem)
+                outage = error_from_problem(problem)
                 if problem.code == "session_lost" and self._causal_session is session:
                     self._causal_session = CausalSession()
                 if problem.error == SESSION_TOO_LARGE:
                     session.on_overflow_reported()
                 if problem.code not in ("unavailable", "unknown"):
-                    raise last_error
-                if problem.code == "unknown":
-                    if method != "GET":
-                        raise _unknown_eventual_write(method, path, problem.detail)
-                    last_error = Unavailable(problem.detail)
-                reported_outage = problem.detail
-            node = self._nodes.node_after(node)
-            if attempts >= len(self._nodes):
-                await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
-        raise last_error
+                    raise outage
+                if problem.code == "unknown" and method != "GET":
+                    raise _unknown_eventual_write(method, path, problem.detail)
+                rotation.on_refusal(node, problem.code)
+            node = await rotation.next_node(deadline_s - self._margin_s)
+        raise _unavailable(outage, rotation)
 
-    async def _ping(self, node: HttpClient, timeout_s: float) -> None:
-        """Raise `ConnectionRefusedError`, which means that the request was not sent, unless the node responds."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                await node.ping("/-/nodes", self._nodes.auth_headers)
-        except OSError as error:  # includes TimeoutError
-            raise ConnectionRefusedError(str(error)) from error
+    async def _may_receive_write(self, node: ObjectsNode) -> bool:
+        """Return whether a node has just responded, after probing it if necessary and if the timeout leaves time."""
+        if node.is_responsive or self._timeout_s <= MAX_SILENCE_S:
+            return True
+        await asyncio.wait([self._nodes.failover.probe(node)], timeout=min(MAX_SILENCE_S, self._timeout_s / 2))
+        return node.is_responsive
 
     async def _send(
         self,
-        node: HttpClient,
+        node: ObjectsNode,
         method: str,
         path: str,
         headers: Mapping[str, str],
         body: bytes,
         deadline_s: float,
+        needs_leader: bool,
         session: CausalSession | None = None,
         on_data: Callable[[bytes], None] | None = None,
     ) -> ClientResponse:
@@ -348,19 +321,18 @@ class RequestSender:
         A request for an eventually consistent class passes the session in which it began. Its response repeats that
         session's token, which must not enter a newer session.
         """
-        async with asyncio.timeout_at(deadline_s) as timeout:
-            attempt = _Attempt(node, timeout, session is None, session is None or method == "GET")
-            probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
-            self._in_flight.add(timeout)
-            try:
-                response = await node.request(method, path, headers, body, on_data)
-            finally:
-                self._in_flight.remove(timeout)
-                probe_timer.cancel()
+        can_repeat = session is None or method == "GET"
+        self._in_flight += 1
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                with self._nodes.failover.attempt(node, can_repeat=can_repeat, needs_leader=needs_leader):
+                    response = await node.client.request(method, path, headers, body, on_data)
+        finally:
+            self._in_flight -= 1
         self._learn(node, response, session)
         return response
 
-    def _learn(self, node: HttpClient, response: ClientResponse, session: CausalSession | None) -> None:
+    def _learn(self, node: ObjectsNode, response: ClientResponse, session: CausalSession | None) -> None:
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
         if (text := response.headers.get("quorate-token")) and (text != self._last_token_text or session is not None):
             self._last_token_text = text
@@ -369,40 +341,6 @@ class RequestSender:
             (session or self._causal_session).observe(token.contexts)
         if (shard := response.headers.get("quorate-shard")) and not self._nodes.is_closed:
             self._nodes.slots.on_response(node, shard)
-
-    def _start_probe(self, attempt: _Attempt) -> None:
-        """Probe a node whose response is overdue.
-
-        The call may just be slow. But a machine that has lost power or is frozen does not close its connections, so
-        only a probe can tell the difference.
-        """
-        if attempt.timeout not in self._in_flight or self._nodes.is_closed:
-            return
-        key = attempt.node, attempt.needs_leader
-        if key not in self._probes:
-            self._probes[key] = asyncio.create_task(self._is_healthy(*key))
-            self._probes[key].add_done_callback(lambda _: self._probes.pop(key))
-        self._probes[key].add_done_callback(partial(self._on_probe_done, attempt))
-
-    async def _is_healthy(self, node: HttpClient, needs_leader: bool) -> bool:
-        """Return whether the node responds, and has a leader if one is needed, so that waiting for it is worthwhile."""
-        headers = {**self._nodes.auth_headers, **(REQUIRE_LEADER if needs_leader else {})}
-        response = await node.probe("/-/nodes", headers, PROBE_INTERVAL_S)
-        if response is None:
-            return False
-        return response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.body == TOO_MANY_CONNECTIONS.body
-
-    def _on_probe_done(self, attempt: _Attempt, probe: asyncio.Task[bool]) -> None:
-        """Schedule another probe if the node is healthy. Otherwise, abort the request so that it is retried."""
-        if probe.cancelled() or attempt.timeout not in self._in_flight:
-            return
-        loop = asyncio.get_running_loop()
-        if probe.result():
-            loop.call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
-        elif attempt.can_resend:
-            attempt.timeout.reschedule(loop.time())
-        else:
-            self._nodes.avoid(attempt.node)  # Only this node can report the outcome, so keep waiting for it.
 
     def _new_request_id(self, request: _Request) -> str:
         if request.method == "GET":
@@ -421,16 +359,9 @@ class RequestSender:
         return int(self._wall_clock() * 1000)
 
 
-def _connection_error(node: HttpClient, error: OSError, reported_outage: str) -> Unavailable:
-    """Return the error for a node that did not respond. An outage that an earlier response described explains more."""
-    message = f"{node.host}: {str(error) or 'no response'}"
-    return Unavailable(f"{reported_outage} (last attempt: {message})" if reported_outage else message)
-
-
-def _was_sent(error: OSError) -> bool:
-    """Return whether a request that failed with this error may have reached the node."""
-    was_connected = error.__context__ is None or NOT_SENT not in error.__context__.args
-    return was_connected and not isinstance(error, ConnectionRefusedError)
+def _unavailable(outage: QuorateError | None, rotation: NodeRotation[ObjectsNode]) -> Unavailable:
+    """Return the error for a request that no node has served, with the last outage that a node has reported."""
+    return Unavailable(f"{outage or 'no node responded'}; {rotation.describe()}")
 
 
 def _unknown_eventual_write(method: str, path: str, reason: str) -> OutcomeUnknown:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 import weakref
 from collections.abc import Callable
@@ -19,10 +18,9 @@ import msgspec
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
-from quorate.client.objects.node_pool import PROBE_INTERVAL_S, NodePool
-from quorate.client.objects.sender import INITIAL_BACKOFF_S, MAX_BACKOFF_S, REQUIRE_LEADER
+from quorate.client.objects.node_pool import REQUIRE_LEADER, NodePool, ObjectsNode
 from quorate.errors import ClientClosed, Unavailable
-from quorate.net.http1.client import HttpClient
+from quorate.net.http1.failover import INITIAL_BACKOFF_S, NodeRotation
 from quorate.objects.protocol.watch_events import (
     EVENT_STREAM,
     HEARTBEAT_INTERVAL_S,
@@ -35,7 +33,7 @@ from quorate.objects.protocol.watch_events import (
 T = TypeVar("T")
 
 MAX_SILENCE_S: Final = 2 * HEARTBEAT_INTERVAL_S
-"""A node that sends nothing for this long is frozen or unreachable."""
+"""A stream without a heartbeat for this long is broken, even if its node responds to probes."""
 
 
 class EventReceiver:
@@ -51,8 +49,8 @@ class EventReceiver:
         self._has_news = asyncio.Event()
         self._error: Exception | None = None
         self._is_closed = False
-        self._failed_attempts = 0
-        """The number of connections that have failed since a node last sent a state."""
+        self._has_received_state = False
+        """Whether the latest stream has delivered a state."""
 
     async def next(self) -> WatchEvent | None:
         """Return the latest unread event, or None after `close`. Raise the error that has ended the watch."""
@@ -87,29 +85,36 @@ class EventReceiver:
             self._error = error
 
     async def _receive_from_any_node(self) -> None:
-        loop, node = asyncio.get_running_loop(), self._nodes.choose(None, None)
-        deadline_s, backoff_s = 0.0, INITIAL_BACKOFF_S
-        while not self._is_closed:
+        loop, rotation = asyncio.get_running_loop(), NodeRotation(self._nodes.failover)
+        deadline_s, outage = loop.time() + self._timeout_s, "no node responded"
+        node = self._nodes.choose(None, None) or await rotation.next_node(deadline_s)
+        while node is not None and not self._is_closed:
+            self._has_received_state = False
+            end: ProblemBody | Exception
             try:
-                problem = await self._receive(node)
+                async with asyncio.timeout_at(min(deadline_s, loop.time() + MAX_SILENCE_S)) as silence:
+                    with self._nodes.failover.attempt(node, can_repeat=True, is_stream=True):
+                        end = await self._receive(node, silence)
             except (OSError, h11.RemoteProtocolError) as error:  # includes TimeoutError
-                self._nodes.avoid(node)
-                problem = ProblemBody("unavailable", str(error) or "no response")
-            if problem.code not in ("unavailable", "unknown"):
-                raise error_from_problem(problem)
-            if not self._failed_attempts:
-                deadline_s, backoff_s = loop.time() + self._timeout_s, INITIAL_BACKOFF_S
-            self._failed_attempts += 1
-            if self._failed_attempts > len(self._nodes) and loop.time() >= deadline_s:
-                raise Unavailable(
-                    f"no node could serve the watch of {self._path} for {self._timeout_s:g} s "
-                    f"(last attempt: {node.host}: {problem.detail})"
-                )
-            await asyncio.sleep(backoff_s)
-            node, backoff_s = self._nodes.node_after(node), min(2 * backoff_s, MAX_BACKOFF_S)
+                end = error
+            if self._has_received_state:
+                deadline_s, outage = loop.time() + self._timeout_s, "no node responded"
+                rotation = NodeRotation(self._nodes.failover)
+                await asyncio.sleep(INITIAL_BACKOFF_S)  # Nodes may end each stream after its first state.
+            if isinstance(end, Exception):
+                rotation.on_error(node, end)
+            elif end.code in ("unavailable", "unknown"):
+                outage = end.detail
+                rotation.on_refusal(node, end.code)
+            else:
+                raise error_from_problem(end)
+            node = await rotation.next_node(deadline_s)
+        raise Unavailable(
+            f"no node could serve the watch of {self._path} for {self._timeout_s:g} s: {outage}; {rotation.describe()}"
+        )
 
-    async def _receive(self, node: HttpClient) -> ProblemBody:
-        """Receive one stream, and return the reason for its end."""
+    async def _receive(self, node: ObjectsNode, silence: asyncio.Timeout) -> ProblemBody:
+        """Receive one stream, and return the reason for its end. Each chunk postpones `silence`."""
         loop, parser = asyncio.get_running_loop(), EventParser()
         problem = ProblemBody("unavailable", "the stream has ended")
 
@@ -121,17 +126,14 @@ class EventReceiver:
                 if event.kind == PROBLEM:
                     problem = msgspec.json.decode(event.data, type=ProblemBody)
                 else:
-                    self._unread, self._failed_attempts = event, 0
+                    self._unread, self._has_received_state = event, True
                     self._has_news.set()
 
-        headers = {"host": node.host, "accept": EVENT_STREAM, **REQUIRE_LEADER, **self._nodes.auth_headers}
-        # Each pass over the nodes waits longer for the first event, because they may all be slow.
-        passes = math.ceil((self._failed_attempts + 1) / len(self._nodes))
-        connection = await node.acquire()
+        headers = {"host": node.name, "accept": EVENT_STREAM, **REQUIRE_LEADER, **self._nodes.auth_headers}
+        connection = await node.client.acquire()
         try:
             self._nodes.discover_if_due(node, loop.time())
-            async with asyncio.timeout(min(2 * PROBE_INTERVAL_S * passes, MAX_SILENCE_S)) as silence:
-                response = await connection.exchange("GET", self._path, headers, b"", on_data)
+            response = await connection.exchange("GET", self._path, headers, b"", on_data)
         finally:
             connection.writer.transport.abort()
         return problem if response.status == 200 else parse_problem(response)

@@ -14,15 +14,19 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from operator import itemgetter
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from quorate.net.http1.client import HttpClient
+from quorate.common.backoff import Backoff
+from quorate.common.runtime.random_source import RandomSource
+from quorate.net.http1.failover import HttpNode
 from quorate.objects.protocol.session_token import SessionToken
 
+N = TypeVar("N", bound=HttpNode)
+
 REFRESH_INTERVAL_S: Final = 1.0
-"""The minimum time between two refreshes, and the timeout of each of their requests."""
+"""The initial time between two refreshes, and the timeout of each of their requests."""
 MAX_REFRESH_INTERVAL_S: Final = 60.0
 """While refreshes teach the cache nothing, for example behind a load balancer, their interval doubles up to this."""
 
@@ -41,30 +45,30 @@ class _SlotMap(msgspec.Struct):
     nodes: dict[int, str] = {}
 
 
-class SlotCache:
+class SlotCache(Generic[N]):
     """Maps slots to the nodes that lead their shards. It stays empty if the cluster is not sharded."""
 
-    def __init__(self, client_for_url: Callable[[str], HttpClient], auth_headers: Mapping[str, str]) -> None:
-        self._client_for_url = client_for_url
+    def __init__(self, node_for_url: Callable[[str], N], auth_headers: Mapping[str, str], random: RandomSource) -> None:
+        self._node_for_url = node_for_url
         self._auth_headers = auth_headers
         self._map = _SlotMap()
         self._shards: frozenset[int] = frozenset()
         self._leaders: dict[int, int] = {}
         self._replicas: dict[int, int] = {}
-        self._reachable: dict[int, HttpClient] = {}
+        self._reachable: dict[int, N] = {}
         self._refresh_task: asyncio.Task[None] | None = None
-        self._refresh_interval_s = REFRESH_INTERVAL_S
+        self._refreshes = Backoff(REFRESH_INTERVAL_S, MAX_REFRESH_INTERVAL_S, random)
         self._next_refresh_s = 0.0
 
     def __bool__(self) -> bool:
         return bool(self._map.slots)
 
-    def leader_of(self, slot: int) -> HttpClient | None:
+    def leader_of(self, slot: int) -> N | None:
         """Return the node that leads the slot's shard, or None if it is unknown or unreachable."""
         leader = self._leaders.get(self.shard_of(slot))
         return None if leader is None else self._reachable.get(leader)
 
-    def replica_of(self, slot: int) -> HttpClient | None:
+    def replica_of(self, slot: int) -> N | None:
         """Return a node that holds a replica of the slot, or None if it is unknown or unreachable."""
         replica = self._replicas.get(self.shard_of(slot))
         return None if replica is None else self._reachable.get(replica)
@@ -82,7 +86,7 @@ class SlotCache:
     def without_dropped_shards(self, token: SessionToken) -> SessionToken:
         return token.without_dropped(self._map.version, self._shards) if self else token
 
-    def on_response(self, node: HttpClient, header: str) -> None:
+    def on_response(self, node: N, header: str) -> None:
         """Learn from the `quorate-shard` header of a node's response, and refresh the cache if it is out of date."""
         if (match := _SHARD_HEADER.match(header)) is None:
             return
@@ -98,8 +102,8 @@ class SlotCache:
         """Forget the leader of a shard that could not serve a request."""
         self._leaders.pop(self.shard_of(slot), None)
 
-    def avoid(self, node: HttpClient) -> None:
-        """Avoid a node until a refresh reaches it again."""
+    def forget(self, node: N) -> None:
+        """Name a node again only after a refresh has reached it, because its address may change or be reused."""
         self._reachable = {number: other for number, other in self._reachable.items() if other is not node}
 
     def close(self) -> None:
@@ -107,31 +111,30 @@ class SlotCache:
         if self._refresh_task is not None:
             self._refresh_task.cancel()
 
-    async def _refresh(self, node: HttpClient) -> None:
+    async def _refresh(self, node: N) -> None:
         before = self._map.version, [*self._reachable]
         if (slot_map := await self._fetch(node)) is not None:
             self._map, self._shards = slot_map, frozenset([shard for _, _, shard in slot_map.slots])
             self._leaders = {**slot_map.leaders, **self._leaders}
             urls = slot_map.nodes.items()
-            await asyncio.gather(*(self._check_node(number, url) for number, url in urls if node.may_refer_to(url)))
-        has_learned = before != (self._map.version, [*self._reachable])
-        self._refresh_interval_s = (
-            REFRESH_INTERVAL_S if has_learned else min(2 * self._refresh_interval_s, MAX_REFRESH_INTERVAL_S)
-        )
-        self._next_refresh_s = asyncio.get_running_loop().time() + self._refresh_interval_s
+            await asyncio.gather(
+                *(self._check_node(number, url) for number, url in urls if node.client.may_refer_to(url))
+            )
+        if before != (self._map.version, [*self._reachable]):
+            self._refreshes.reset()
+        self._next_refresh_s = asyncio.get_running_loop().time() + self._refreshes.next_delay_s()
 
     async def _check_node(self, number: int, url: str) -> None:
         """Mark a node as reachable if its address leads to this cluster, which may not be so through a tunnel."""
         if number not in self._reachable:
-            node = self._client_for_url(url)
+            node = self._node_for_url(url)
             if (slot_map := await self._fetch(node)) is not None and slot_map.cluster == self._map.cluster:
                 self._reachable[number] = node
 
-    async def _fetch(self, node: HttpClient) -> _SlotMap | None:
-        response = await node.probe("/-/shards", self._auth_headers, REFRESH_INTERVAL_S)
+    async def _fetch(self, node: N) -> _SlotMap | None:
         try:
-            if response is not None and response.status == 200:
-                return msgspec.json.decode(response.body, type=_SlotMap)
-        except msgspec.DecodeError:
-            pass
-        return None
+            async with asyncio.timeout(REFRESH_INTERVAL_S):
+                response = await node.client.probe("/-/shards", self._auth_headers)
+            return msgspec.json.decode(response.body, type=_SlotMap) if response.status == 200 else None
+        except (OSError, msgspec.DecodeError):  # includes TimeoutError
+            return None

@@ -13,6 +13,7 @@ import h11
 import msgspec
 
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
+from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.net.resolver import connect_by_name
 
 MAX_RESPONSE_BYTES: Final = 64 << 20
@@ -41,9 +42,19 @@ class ClientResponse(msgspec.Struct, frozen=True, gc=False):
     body: bytes
 
 
-def _is_proxy_error(response: ClientResponse) -> bool:
+def is_proxy_error(response: ClientResponse) -> bool:
     """Return whether a response appears to come from a reverse proxy that cannot reach its node."""
-    return response.status in (502, 503, 504) and response.headers.get("content-type") != "application/problem+json"
+    return (
+        response.status in (502, 503, 504)
+        and response.headers.get("content-type") != "application/problem+json"
+        and response.body != TOO_MANY_CONNECTIONS.body
+    )
+
+
+def was_sent(error: Exception) -> bool:
+    """Return whether a request that failed with this error may have reached the server."""
+    was_connected = error.__context__ is None or NOT_SENT not in error.__context__.args
+    return was_connected and not isinstance(error, ConnectionRefusedError)
 
 
 class HttpClient:
@@ -56,8 +67,8 @@ class HttpClient:
         self._tls = tls
         self._idle: list[HttpConnection] = []
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
-        self._last_response_s = float("-inf")
-        self._ping_lock = asyncio.Lock()
+        self.last_received_s = float("-inf")
+        """The loop time at which data last arrived from the server. An error of a proxy resets it."""
 
     def may_refer_to(self, url: str) -> bool:
         """Return whether a client may use a URL that this server names, which must not be a downgrade from TLS.
@@ -81,20 +92,39 @@ class HttpClient:
             OSError: The connection failed before the response was complete, or the response is not valid HTTP.
         """
         async with self._connection_slots:
-            connection = await self.acquire()
+            return await self._exchange(await self.acquire(), method, path, headers, body, on_data)
+
+    async def probe(self, path: str, headers: Mapping[str, str]) -> ClientResponse:
+        """Send a GET ahead of any queued requests. Raises `OSError` only if a new connection fails too."""
+        if (connection := self._take_idle()) is not None:
             try:
-                response = await connection.exchange(method, path, {"host": self.host, **headers}, body, on_data)
-                is_lost = _is_proxy_error(response)
-                self._last_response_s = float("-inf") if is_lost else asyncio.get_running_loop().time()
-                return response
-            except h11.RemoteProtocolError as error:
-                raise ConnectionError(f"{self.host}: {error}") from error
-            finally:
-                self.release(connection)
+                return await self._exchange(connection, "GET", path, headers, b"", None)
+            except OSError:
+                self.close_idle()
+        return await self._exchange(await self.acquire(), "GET", path, headers, b"", None)
+
+    async def _exchange(
+        self,
+        connection: HttpConnection,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        on_data: Callable[[bytes], object] | None,
+    ) -> ClientResponse:
+        try:
+            response = await connection.exchange(method, path, {"host": self.host, **headers}, body, on_data)
+            if is_proxy_error(response):
+                self.last_received_s = float("-inf")
+            return response
+        except h11.RemoteProtocolError as error:
+            raise ConnectionError(f"{self.host}: {error}") from error
+        finally:
+            self.release(connection)
 
     async def acquire(self) -> HttpConnection:
         """Return an idle or new connection, however many are in use. Raises `ConnectionRefusedError`."""
-        return self._take_idle() or HttpConnection(*await self._connect())
+        return self._take_idle() or HttpConnection(*await self._connect(), on_received=self._on_received)
 
     def release(self, connection: HttpConnection) -> None:
         """Keep a connection for another request, or close it."""
@@ -107,32 +137,8 @@ class HttpClient:
         while self._idle:
             self._idle.pop().writer.transport.abort()
 
-    def has_responded_within(self, seconds: float) -> bool:
-        return asyncio.get_running_loop().time() - self._last_response_s <= seconds
-
-    async def ping(self, path: str, headers: Mapping[str, str]) -> None:
-        """Wait for proof that the server is responding. Raises `OSError` like `request`.
-
-        This sends a GET on the pooled connection that the next request will use. Concurrent callers share one response.
-        """
-        start_s = asyncio.get_running_loop().time()
-        async with self._ping_lock:
-            if self._last_response_s < start_s:
-                response = await self.request("GET", path, headers)
-                if _is_proxy_error(response):
-                    raise ConnectionError(f"HTTP status {response.status} without a Quorate error body")
-
-    async def probe(self, path: str, headers: Mapping[str, str], timeout_s: float) -> ClientResponse | None:
-        """Send a GET on a new connection, ahead of any queued requests. Return None on failure or timeout."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                connection = HttpConnection(*await self._connect())
-                try:
-                    return await connection.exchange("GET", path, {"host": self.host, **headers}, b"")
-                finally:
-                    connection.close()
-        except (OSError, h11.RemoteProtocolError):
-            return None
+    def _on_received(self) -> None:
+        self.last_received_s = asyncio.get_running_loop().time()
 
     def _take_idle(self) -> HttpConnection | None:
         while self._idle:
@@ -153,9 +159,10 @@ class HttpClient:
             raise asyncio.CancelledError(NOT_SENT) from error
 
     async def close(self) -> None:
-        idle, self._idle = self._idle, []
+        """Close the idle connections. This aborts them, because closing TLS waits for a server that may be silent."""
+        idle = [*self._idle]
+        self.close_idle()
         for connection in idle:
-            connection.close()
             with contextlib.suppress(OSError):
                 await connection.writer.wait_closed()
 
@@ -170,6 +177,7 @@ class HttpConnection:
         max_body_bytes: int = MAX_RESPONSE_BYTES,
         *,
         truncate: bool = False,
+        on_received: Callable[[], None] = lambda: None,
     ) -> None:
         """A body that exceeds `max_body_bytes` or breaks off is an error. With `truncate`, its start is returned."""
         self.writer = writer
@@ -178,6 +186,7 @@ class HttpConnection:
         self._reader = reader
         self._max_body_bytes = max_body_bytes
         self._truncate = truncate
+        self._on_received = on_received
         self._paused_parser: h11.Connection | None = None
 
     @property
@@ -243,7 +252,9 @@ class HttpConnection:
         return await self._read_response(parser, on_data, pause_bytes)
 
     async def _read(self) -> bytes:
-        return await self._reader.read(READ_BYTES)
+        if data := await self._reader.read(READ_BYTES):
+            self._on_received()
+        return data
 
     async def _send_body_after_continue(self, body: bytes) -> bytes:
         """Send `body` unless the server rejects it first, and return the first bytes of the final response.

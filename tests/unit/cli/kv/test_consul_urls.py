@@ -62,7 +62,7 @@ def test_watch_reports_writes_and_deletions(server: Server) -> None:
     [(403, "Permission denied", 1), (500, "leadership lost while committing log", 3)],
 )
 def test_token_is_sent_and_failed_write_is_not_repeated(
-    monkeypatch: pytest.MonkeyPatch, status: int, text: str, exit_code: int
+    server: Server, monkeypatch: pytest.MonkeyPatch, status: int, text: str, exit_code: int
 ) -> None:
     tokens = []
 
@@ -72,7 +72,7 @@ def test_token_is_sent_and_failed_write_is_not_repeated(
 
     monkeypatch.setattr(HttpClient, "request", respond)
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "secret")
-    result = invoke_cli("consul://", "put", "key", "value")
+    result = invoke_cli(f"consul://{server.consul}", "put", "key", "value")
     assert (result.exit_code, tokens) == (exit_code, ["secret"]) and text in result.output
 
 

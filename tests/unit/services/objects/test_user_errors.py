@@ -237,6 +237,16 @@ def test_timeout_while_connecting_raises_refused(monkeypatch: pytest.MonkeyPatch
         hotel.call(Room.enter, "a")
 
 
+@pytest.fixture
+def healthy_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def probe(client: HttpClient, *request: object) -> ClientResponse:
+        client.last_received_s = asyncio.get_running_loop().time()
+        return ClientResponse(200, {}, b"")
+
+    monkeypatch.setattr(HttpClient, "probe", probe)
+
+
+@pytest.mark.usefixtures("healthy_probes")
 def test_stopped_node_does_not_hide_the_outage_that_another_node_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     responses = [ClientResponse(503, {}, b'{"code": "unavailable", "detail": "shard 1 has no leader"}')]
 
@@ -246,13 +256,14 @@ def test_stopped_node_does_not_hide_the_outage_that_another_node_reported(monkey
         raise ConnectionRefusedError("cannot connect")
 
     monkeypatch.setattr(HttpClient, "request", respond_once)
-    raises_outage = pytest.raises(quorate.Unavailable, match=r"shard 1 has no leader \(last attempt: .*cannot connect")
+    raises_outage = pytest.raises(quorate.Unavailable, match=r"shard 1 has no leader; tried .*cannot connect")
     with quorate.Objects("127.0.0.1:1,127.0.0.1:2", timeout=0.3) as hotel, raises_outage:
         hotel.get(Room, "a")
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("is_lost_first", [False, True])
+@pytest.mark.usefixtures("healthy_probes")
 def test_unknown_outcome_does_not_claim_that_nothing_was_executed(
     is_lost_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,7 +291,7 @@ def test_error_names_the_unresponsive_node() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as silent:
         address = "127.0.0.1:{1}".format(*silent.getsockname())
         with quorate.Objects(address, timeout=2) as hotel:
-            with pytest.raises(quorate.OutcomeUnknown, match=rf"no response within 2 s \({address}: no response\)"):
+            with pytest.raises(quorate.OutcomeUnknown, match=rf"no response within 2 s .*{address} \(no response\)"):
                 hotel.call(Room.enter, "a")
             with pytest.raises(TypeError, match="'Room' is not a subclass of"):
                 hotel.get(cast(Any, "Room"), "a")
@@ -294,6 +305,7 @@ def test_error_names_the_unresponsive_node() -> None:
         pytest.param(ClientResponse(503, {}, b"upstream reset"), marks=pytest.mark.integration),
     ],
 )
+@pytest.mark.usefixtures("healthy_probes")
 def test_request_that_was_not_executed_does_not_count_as_an_attempt(
     monkeypatch: pytest.MonkeyPatch, third_outcome: Any
 ) -> None:
@@ -319,10 +331,7 @@ def test_empty_address_list_is_rejected() -> None:
         quorate.Objects([])
 
 
-def test_client_abandons_a_stalled_node_but_waits_for_a_slow_call(
-    server: quorate.Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sender, "PROBE_INTERVAL_S", 0.5)
+def test_client_abandons_a_stalled_node_but_waits_for_a_slow_call(server: quorate.Server) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as silent:
         address = "127.0.0.1:{1}".format(*silent.getsockname())
         with quorate.Objects([address, server.objects], timeout=scaled(30)) as hotel:

@@ -60,7 +60,8 @@ MAX_BODY_BYTES: Final = 8 << 20
 """A body is buffered before a server authorizes it, so this must be small compared with a container's memory."""
 MAX_STATE_BYTES: Final = 16 << 20
 """The limit for an agent's services and checks. Each pass and each save handles all of them in one step."""
-DNS_TIMEOUT_S: Final = 1.5
+DNS_TIMEOUT_S: Final = 4.0
+"""This covers a failover, and is shorter than the five seconds that resolvers wait by default."""
 _OLD_TOKEN_KINDS: Final = MappingProxyType(
     {
         "acl_token": "default",
@@ -222,7 +223,14 @@ class ClientAgent:
 
     async def _ask_dns(self, query: bytes, is_tcp: bool) -> bytes | None:
         body = msgspec.json.encode(protocol.DnsQuestion(query, is_tcp, self._dns.settings))
-        call = Call("POST", protocol.DNS_PATH, token_header(self._tokens.get("dns")), body, timeout_s=DNS_TIMEOUT_S)
+        call = Call(
+            "POST",
+            protocol.DNS_PATH,
+            token_header(self._tokens.get("dns")),
+            body,
+            timeout_s=DNS_TIMEOUT_S,
+            needs_leader=False,
+        )
         return require_success(await self._servers.request(call)) or None
 
     async def _read_for_alias(self, check: Check, target: str) -> ClientResponse:

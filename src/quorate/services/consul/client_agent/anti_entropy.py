@@ -29,7 +29,6 @@ from quorate.services.consul.api.discovery.permissions import NODE_MAINTENANCE_I
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.client_agent.local_state import LocalState
 from quorate.services.consul.client_agent.servers import (
-    REQUEST_TIMEOUT_S,
     Call,
     ServerPool,
     decode_response,
@@ -132,7 +131,7 @@ class AntiEntropy(Component):
         await self.stop()
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
-                while self._owns(remote := await self._read_node(protocol.HEARTBEAT_TIMEOUT_S)):
+                while self._owns(remote := await self._read_node()):
                     try:
                         await self._write("DELETE", protocol.NODE_PATH, remote.version, {})
                     except ConsulError:  # A write of the cancelled pass may have come first.
@@ -161,7 +160,7 @@ class AntiEntropy(Component):
     async def _send_heartbeat(self) -> None:
         identity = protocol.identity_of(self._state.node).encode()
         call = self._call("PUT", protocol.HEARTBEAT_PATH)._replace(
-            body=identity, timeout_s=protocol.HEARTBEAT_TIMEOUT_S
+            body=identity, timeout_s=protocol.HEARTBEAT_TIMEOUT_S * len(self._servers)
         )
         sent_ms = self.backend.group.now_ms()
         response = decode_response(await self._servers.heartbeat(call), protocol.HeartbeatResponse)
@@ -295,8 +294,8 @@ class AntiEntropy(Component):
 
     # --- Requests ------------------------------------------------------------------------------
 
-    async def _read_node(self, timeout_s: float = REQUEST_TIMEOUT_S) -> NodeSummary:
-        call = self._call("GET", protocol.NODE_PATH)._replace(timeout_s=timeout_s)
+    async def _read_node(self) -> NodeSummary:
+        call = self._call("GET", protocol.NODE_PATH)
         return decode_response(await self._servers.request(call), NodeSummary)
 
     async def _register_node(self, version: int) -> int:

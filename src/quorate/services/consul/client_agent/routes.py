@@ -123,6 +123,7 @@ class AgentRouter:
             http.body,
             is_idempotent=http.method in ("GET", "OPTIONS") or http.path.startswith("/v1/session/renew/"),
             timeout_s=SNAPSHOT_TIMEOUT_S if http.path == snapshot.PATH else REQUEST_TIMEOUT_S,
+            needs_leader="stale" not in request.query or "index" in request.query,  # Without a leader, nothing changes.
         )
         return await self._servers.forward(call)
 

@@ -1,13 +1,14 @@
 """Sends a client agent's requests to one of the servers, and fails over to the others.
 
 A request moves to the next server if it certainly had no effect, or if it is idempotent. Other writes are never
-repeated. A hung or isolated server is noticed through the heartbeats: once another server has confirmed one, the
-idempotent requests that still wait for the first, such as blocking queries, are moved.
+repeated. `quorate.net.failover` notices a hung or isolated server, and moves the idempotent requests that wait for it,
+such as blocking queries. The agent also leaves a server that fails a heartbeat which another server then confirms.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,13 +20,23 @@ from urllib.parse import urlsplit
 import h11
 import msgspec
 
-from quorate.net.http1.client import CONNECT_TIMEOUT_S, ClientResponse, EmptyResponseError, HttpClient, HttpConnection
+from quorate.net.failover import STAGGER_S, Failover, Health
+from quorate.net.http1.client import (
+    ClientResponse,
+    EmptyResponseError,
+    HttpClient,
+    HttpConnection,
+    was_sent,
+)
+from quorate.net.http1.failover import MAX_SILENCE_S, HttpNode, NodeRotation
 from quorate.net.http1.messages import AnyResponse, Response, StreamingResponse
-from quorate.services.consul.agent.protocol import AGENT_HEADER, PATH_PREFIX
+from quorate.net.wire.consul import LEADER_PATH, reports_no_leader
+from quorate.services.consul.agent.protocol import AGENT_HEADER, HEARTBEAT_TIMEOUT_S, PATH_PREFIX
 from quorate.services.consul.api.request import parse_query, parse_wait_s
 from quorate.services.consul.errors import NO_LEADER, NODE_STOPPING, ConsulError, OutcomeUnknownError, ServerError
 
 T = TypeVar("T")
+_log = logging.getLogger(__name__)
 
 DEFAULT_PORT: Final = 8500
 REQUEST_TIMEOUT_S: Final = 15.0
@@ -55,7 +66,8 @@ class Call(NamedTuple):
     body: bytes = b""
     is_idempotent: bool = True
     timeout_s: float = REQUEST_TIMEOUT_S
-    """The limit for each server, in addition to `wait_s`."""
+    """The limit for all attempts, in addition to `wait_s`."""
+    needs_leader: bool = True
 
     @property
     def wait_s(self) -> float:
@@ -67,16 +79,45 @@ class Call(NamedTuple):
         return 0.0
 
 
-class _Server:
+class _Server(HttpNode):
     """The connections to one server."""
 
-    def __init__(self, address: str, tls: ssl.SSLContext | None) -> None:
-        self.client = HttpClient(*parse_address(address), tls)
-        self.has_failed = False
+    def __init__(self, address: str, tls: ssl.SSLContext | None, node_name: str) -> None:
+        super().__init__(HttpClient(*parse_address(address), tls))
+        self._node_name = node_name
+        self._has_responded = False
         self.is_foreign = False
         """Whether another program has this address. Its 404 must not reach a client as an empty result."""
-        self.movable: dict[HttpConnection, None] = {}
-        """The connections that wait for the response to an idempotent request."""
+
+    async def has_leader(self) -> bool:
+        try:
+            response = await self.get_status(LEADER_PATH, {AGENT_HEADER: self._node_name})
+        except OSError as error:
+            raise ConnectionError(self._explain(error)) from error
+        self._has_responded = True
+        if response is None:
+            return True
+        if response.status in _FOREIGN_STATUSES:
+            raise ConnectionError(_FOREIGN_PROBLEM)
+        if response.status in _REFUSAL_STATUSES:
+            raise ConnectionError(response.body.decode(errors="replace").strip())
+        return not reports_no_leader(response)
+
+    def on_unused(self) -> None:
+        if not self.is_responsive:  # A request may be about to use the connection of the last probe.
+            self.client.close_idle()
+
+    def _explain(self, error: OSError) -> str:
+        """Describe a failed probe. Until the server has responded, the likely cause is a setting."""
+        text = str(error)
+        if "WRONG_VERSION_NUMBER" in text:
+            return f"{text} (this port does not use TLS, but ca_file or verify_outgoing enables it)"
+        is_closed = isinstance(error, EmptyResponseError | ConnectionResetError | ssl.SSLError)
+        if is_closed and not self._has_responded:
+            uses_tls = self.client.url.startswith("https:")
+            advice = "check cert_file and key_file" if uses_tls else "set ca_file if it uses TLS"
+            return f"{text} (check that this is the port of the Consul API, and {advice})"
+        return text
 
 
 class ServerPool:
@@ -89,9 +130,8 @@ class ServerPool:
         self._configured: list[str] = []
         self._servers: dict[str, _Server] = {}
         """The configured servers in random order, and then the members that they have named."""
-        self._current: _Server | None = None
+        self._failover: Final = Failover[_Server]([], random, _log)
         self._next_rebalance_s = 0.0
-        self._has_connected = False
 
     def __len__(self) -> int:
         return len(self._servers)
@@ -112,13 +152,18 @@ class ServerPool:
         old, self._servers = self._servers, {}
         for address in dict.fromkeys((*self._configured, *addresses)):
             with suppress(ValueError):
-                self._servers[address] = old.pop(address) if address in old else _Server(address, self._tls)
+                self._servers[address] = old.pop(address, None) or _Server(address, self._tls, self._node_name)
+        self._failover.set_nodes([*self._servers.values()])
         for server in old.values():
-            _abandon(server)
+            server.client.close_idle()
 
     def close(self) -> None:
+        self._failover.close()
         for server in self._servers.values():
-            _abandon(server)
+            server.client.close_idle()
+            for attempt in server.attempts:
+                if attempt.can_repeat:
+                    attempt.abandon()
 
     async def request(self, call: Call) -> ClientResponse:
         """Return a server's complete response.
@@ -127,24 +172,24 @@ class ServerPool:
             OutcomeUnknownError: The request is not idempotent, and a server may have executed it.
             ServerError: No server responded.
         """
-        response, _ = await self._send(call, self._current)
+        response, _ = await self._send(call, self._first_server(call))
         return response
 
     async def heartbeat(self, call: Call) -> ClientResponse:
         """Like `request`, for a request whose success proves that the server is in contact with the leader."""
-        first, now_s = self._current, asyncio.get_running_loop().time()
+        first, now_s = self._first_server(call), asyncio.get_running_loop().time()
         if now_s >= self._next_rebalance_s:
             self._next_rebalance_s = now_s + REBALANCE_INTERVAL_S
-            first = self._servers[self._configured[0]]
+            if (preferred := self._servers[self._configured[0]]) is not first:
+                await asyncio.wait([self._failover.probe(preferred)], timeout=STAGGER_S)
+                if preferred.health is Health.HEALTHY:
+                    first = preferred
         response, _ = await self._send(call, first, is_heartbeat=True)
-        for server in self._servers.values():
-            if server is not self._current:  # No heartbeat would reveal that this server hangs.
-                _abandon(server)
         return response
 
     async def forward(self, call: Call) -> AnyResponse:
         """Like `request`, but return a response for the agent's own client, which is streamed if it is large."""
-        response, unfinished = await self._send(call, self._current, MAX_BUFFERED_BYTES)
+        response, unfinished = await self._send(call, self._first_server(call), MAX_BUFFERED_BYTES)
         content_type = response.headers.get("content-type", "")
         headers = tuple(
             (name.title(), value) for name, value in response.headers.items() if name not in _FRAMING_HEADERS
@@ -153,46 +198,58 @@ class ServerPool:
             return Response(HTTPStatus(response.status), content_type, response.body, headers)
         return StreamingResponse(content_type, _stream(response.body, unfinished), headers, unfinished.close)
 
+    def _first_server(self, call: Call) -> _Server | None:
+        """Return the current server, if the request may go there without a probe."""
+        server = self._failover.current
+        return server if call.is_idempotent and server is not None and server.health is Health.HEALTHY else None
+
     async def _send(
         self, call: Call, first: _Server | None, pause_bytes: int | None = None, *, is_heartbeat: bool = False
     ) -> tuple[ClientResponse, HttpConnection | None]:
-        """Try each server once. Return the response, and its connection if the body is not complete."""
-        loop, problems = asyncio.get_running_loop(), list[str]()
-        start_s, untried = loop.time(), list(self._servers.values())
-        while untried:
+        """Return the response of any server, and its connection if the body is not complete."""
+        loop, failover, wait_s = asyncio.get_running_loop(), self._failover, call.wait_s
+        start_s, rotation = loop.time(), NodeRotation(failover, needs_leader=call.needs_leader)
+        deadline_s = start_s + call.timeout_s + wait_s * 17 / 16  # A server adds up to a sixteenth to the wait.
+        last_attempt_s = start_s + min(call.timeout_s, FAILOVER_TIMEOUT_S) + wait_s
+        server = first or await rotation.next_node(last_attempt_s, may_give_up=True)
+        while server is not None:
             attempt_s = loop.time()
-            server = min(untried, key=lambda each: (each is not first, each is not self._current, each.has_failed))
-            untried.remove(server)
-            attempt = _with_remaining_wait(call, attempt_s - start_s) if problems else call
+            attempt = _with_remaining_wait(call, attempt_s - start_s) if rotation.problems or first is None else call
             try:
-                response, unfinished = await self._exchange(server, attempt, pause_bytes)
+                async with asyncio.timeout_at(attempt_s + HEARTBEAT_TIMEOUT_S if is_heartbeat else deadline_s):
+                    with failover.attempt(
+                        server, can_repeat=call.is_idempotent, needs_leader=call.needs_leader, is_stream=wait_s > 0
+                    ):
+                        response, unfinished = await self._exchange(server, attempt, pause_bytes)
             except (OSError, h11.RemoteProtocolError) as error:
-                self._on_failure(server)
-                problems.append(f"{server.client.host}: {self._explain(error)}")
-                if not call.is_idempotent and not isinstance(error, ConnectionRefusedError):
-                    raise OutcomeUnknownError(f"rpc error making call to {problems[-1]}") from None
-                if attempt_s + CONNECT_TIMEOUT_S + 1 < loop.time() < start_s + call.wait_s:
-                    # A blocking query can outlast a rolling restart, so the earlier failures no longer count.
-                    untried = [each for each in self._servers.values() if each is not server]
-                elif self._current and self._current not in untried and loop.time() < start_s + call.timeout_s:
-                    untried.append(self._current)  # It has responded to another request since it failed this one.
-                continue
-            if response.status in _REFUSAL_STATUSES or (response.status == 500 and response.body in _REFUSAL_TEXTS):
-                self._on_failure(server)
-                problems.append(f"{server.client.host}: {response.body.decode(errors='replace').strip()}")
-                if not is_heartbeat and loop.time() - start_s > FAILOVER_TIMEOUT_S + call.wait_s:
-                    break
-                continue
-            # An isolated server still answers stale reads, so only a heartbeat clears its failure.
-            if is_heartbeat:
-                server.has_failed = False
-            if is_heartbeat or self._current is None:
-                self._current = server
-            self._has_connected = True
-            return response, unfinished
-        if any(problem.endswith(NO_LEADER) for problem in problems):
-            raise ServerError(500, NO_LEADER)
-        raise ServerError(500, f"No known Consul servers respond: {'; '.join(problems)}")
+                rotation.on_error(server, error)
+                if not call.is_idempotent and was_sent(error):
+                    raise OutcomeUnknownError(
+                        f"rpc error making call to {server.name}: {rotation.problems[server]}"
+                    ) from None
+            else:
+                if response.status not in _REFUSAL_STATUSES and (
+                    response.status != 500 or response.body not in _REFUSAL_TEXTS
+                ):
+                    if is_heartbeat:
+                        self._follow_heartbeat(server, rotation.problems)
+                    return response, unfinished
+                problem = response.body.decode(errors="replace").strip()
+                if wait_s and problem != NO_LEADER and loop.time() > attempt_s + MAX_SILENCE_S:
+                    # A blocking query can outlast a rolling restart, so the earlier refusals no longer count.
+                    rotation = NodeRotation(failover, needs_leader=call.needs_leader)
+                rotation.on_refusal(server, problem)
+            server = await rotation.next_node(last_attempt_s, may_give_up=True)
+        if NO_LEADER in rotation.problems.values():
+            raise ServerError(500, NO_LEADER)  # Consul's clients compare this text.
+        raise ServerError(500, f"No known Consul servers respond; {rotation.describe()}")
+
+    def _follow_heartbeat(self, server: _Server, problems: Mapping[_Server, str]) -> None:
+        """Use the server that has confirmed a heartbeat, which proves more than a probe does."""
+        if (current := self._failover.current) is not server and server in self._failover.nodes:
+            if current is not None and current in problems:
+                self._failover.report_failure(current, problems[current])
+            self._failover.move_to(server)
 
     async def _exchange(
         self, server: _Server, call: Call, pause_bytes: int | None
@@ -201,20 +258,14 @@ class ServerPool:
         if server.is_foreign and not is_internal:
             raise ConnectionRefusedError(_FOREIGN_PROBLEM)
         headers = {**call.headers, "host": client.host, AGENT_HEADER: self._node_name}
-        # A server adds up to a sixteenth to the wait.
-        async with asyncio.timeout(call.timeout_s + call.wait_s * 17 / 16):
-            connection = await client.acquire()
-            if call.is_idempotent:
-                server.movable[connection] = None
-            try:
-                response = await connection.exchange(call.method, call.target, headers, call.body, None, pause_bytes)
-                if response.status in _PROXY_STATUSES:
-                    raise ConnectionError(f"a proxy responded with status {response.status}")
-            except BaseException:
-                connection.writer.transport.abort()
-                raise
-            finally:
-                server.movable.pop(connection, None)
+        connection = await client.acquire()
+        try:
+            response = await connection.exchange(call.method, call.target, headers, call.body, None, pause_bytes)
+            if response.status in _PROXY_STATUSES:
+                raise ConnectionError(f"a proxy responded with status {response.status}")
+        except BaseException:
+            connection.writer.transport.abort()
+            raise
         if connection.is_paused:
             return response, connection
         connection.is_reusable &= client is server.client  # A reload may have replaced the certificate.
@@ -224,29 +275,6 @@ class ServerPool:
             if server.is_foreign:
                 raise ConnectionRefusedError(_FOREIGN_PROBLEM)
         return response, None
-
-    def _explain(self, error: Exception) -> str:
-        """Describe a failed request. Until a server has responded, the likely cause is a setting."""
-        text = str(error) or "timed out"
-        if "WRONG_VERSION_NUMBER" in text:
-            return f"{text} (this port does not use TLS, but ca_file or verify_outgoing enables it)"
-        is_closed = isinstance(error, EmptyResponseError | ConnectionResetError | ssl.SSLError)
-        if is_closed and not self._has_connected:
-            advice = "check cert_file and key_file" if self._tls else "set ca_file if it uses TLS"
-            return f"{text} (check that this is the port of the Consul API, and {advice})"
-        return text
-
-    def _on_failure(self, server: _Server) -> None:
-        server.has_failed = True
-        server.client.close_idle()
-        if server is self._current:
-            self._current = None
-
-
-def _abandon(server: _Server) -> None:
-    server.client.close_idle()
-    for connection in list(server.movable):
-        connection.writer.transport.abort()
 
 
 def _with_remaining_wait(call: Call, elapsed_s: float) -> Call:

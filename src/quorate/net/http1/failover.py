@@ -1,0 +1,153 @@
+"""Applies `quorate.net.failover` to HTTP, for the objects client, the Consul client and the Consul agent.
+
+An HTTP client has no session on one node, and a healthy node may refuse a request that another one can serve, for
+example because it lacks the leader of one shard. A retry therefore goes to a node that the request has not tried yet
+(`NodeRotation`), without changing the current node. It goes there only if that node has just responded, so that the
+request does not wait for one silent node after another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections.abc import Mapping
+from math import inf
+from typing import Final, Generic, TypeVar
+
+from quorate.common.backoff import Backoff
+from quorate.net.failover import REQUEST_PROBE_TICKS, STAGGER_S, Failover, Health, Node
+from quorate.net.http1.client import ClientResponse, HttpClient, is_proxy_error
+from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+
+MAX_SILENCE_S: Final = 1.0
+"""After this long without data from a node, a probe precedes a retry or a write that cannot be repeated."""
+INITIAL_BACKOFF_S: Final = 0.02
+MAX_BACKOFF_S: Final = 0.5
+
+
+class HttpNode(Node):
+    """A server with a pool of HTTP connections. A subclass knows how to ask it for its leader."""
+
+    def __init__(self, client: HttpClient) -> None:
+        super().__init__(client.host)
+        self.client = client
+        self.probe_failed_at_s = -inf
+        """The loop time at which a probe last ended with an error, as opposed to silence."""
+        self._probe_lost_at_s = -inf
+
+    @property
+    def last_received_s(self) -> float:
+        return self.client.last_received_s
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the node is known to work now, with or without a leader."""
+        silence_s = asyncio.get_running_loop().time() - self.client.last_received_s
+        return self.health >= Health.LEADERLESS and silence_s <= MAX_SILENCE_S
+
+    @abstractmethod
+    async def has_leader(self) -> bool:
+        """Ask the node with `get_status`. Raises `OSError` if it cannot be used."""
+
+    async def get_status(self, path: str, headers: Mapping[str, str]) -> ClientResponse | None:
+        """Return the response to a probe's request, or None if the node is alive but too busy. Raises `OSError`."""
+        response = await self.client.probe(path, headers)
+        if is_proxy_error(response):
+            raise ConnectionError(f"HTTP status {response.status} without a Quorate error body")
+        return None if response.body == TOO_MANY_CONNECTIONS.body else response
+
+    async def probe(self) -> bool:
+        loop = asyncio.get_running_loop()
+        try:
+            has_leader = await self.has_leader()
+        except OSError:
+            self.probe_failed_at_s = loop.time()
+            raise
+        except asyncio.CancelledError:
+            self._probe_lost_at_s = loop.time()
+            self.client.close_idle()
+            raise
+        # A new connection works where an old one did not, as after a reboot. The other old ones may never recover.
+        for attempt in self.attempts:
+            if attempt.can_repeat and attempt.started_s < self._probe_lost_at_s:
+                attempt.abandon()
+        return has_leader
+
+
+N = TypeVar("N", bound=HttpNode)
+
+
+class NodeRotation(Generic[N]):
+    """Chooses the nodes for the attempts of one request, in passes with a backoff between them."""
+
+    __slots__ = ("_backoff", "_failover", "_needs_leader", "_refusers", "_tried", "problems")
+
+    def __init__(self, failover: Failover[N], *, needs_leader: bool = True) -> None:
+        self._failover = failover
+        self._needs_leader = needs_leader
+        self._backoff: Backoff | None = None
+        self._tried: tuple[N, ...] = ()
+        """The nodes that have failed the request in this pass."""
+        self._refusers: tuple[N, ...] = ()
+        self.problems: Final[dict[N, str]] = {}
+        """The latest problem of each node that has failed the request."""
+
+    async def next_node(self, deadline_s: float, *, may_give_up: bool = False) -> N | None:
+        """Return the node for the next attempt, or None at the deadline or when the client is closed.
+
+        With `may_give_up`, also return None once every node has refused the request or a connection.
+        """
+        loop, failover = asyncio.get_running_loop(), self._failover
+        start_s = loop.time()
+        while loop.time() < deadline_s and not failover.is_closed:
+            if failover.current is not None:
+                failover.start_search()
+            if (node := await self._find_untried(deadline_s)) is not None:
+                return node
+            if may_give_up and all(n in self._refusers or n.probe_failed_at_s >= start_s for n in failover.nodes):
+                break
+            self._tried = ()
+            self._backoff = self._backoff or Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, failover.random)
+            await failover.wait_for_change(min(loop.time() + self._backoff.next_delay_s(), deadline_s))
+        return None
+
+    async def _find_untried(self, deadline_s: float) -> N | None:
+        """Return the first untried node that responds, preferably one that can serve the request."""
+        loop, failover = asyncio.get_running_loop(), self._failover
+        required = Health.HEALTHY if self._needs_leader else Health.LEADERLESS
+        nodes = [node for node in failover.nodes if node not in self._tried]
+        nodes.sort(key=lambda node: (node is not failover.current, -node.health))
+        for count, node in enumerate(nodes, 1):
+            if not node.is_responsive and node in failover.nodes:
+                probe = failover.probe(node)
+                if node.health is not Health.FAILED and node.ticks_since_probe < REQUEST_PROBE_TICKS:
+                    await asyncio.wait([probe], timeout=min(STAGGER_S, deadline_s - loop.time()))
+            if loop.time() >= deadline_s:
+                return None
+            for candidate in nodes[:count]:
+                if candidate.health >= required and candidate.is_responsive:
+                    return candidate
+        return next((node for node in nodes if node.is_responsive), None)
+
+    def on_refusal(self, node: N, problem: str) -> None:
+        """Record that a node has responded that it cannot serve the request."""
+        if node not in self._refusers:
+            self._refusers += (node,)
+        self._on_failure(node, problem)
+
+    def on_error(self, node: N, error: Exception) -> None:
+        """Record that an attempt has ended without a response."""
+        problem = str(error) or "no response"
+        node.client.close_idle()  # Whatever broke this connection may have broken the others.
+        if isinstance(error, ConnectionRefusedError):
+            self._failover.report_failure(node, problem)
+        self._on_failure(node, problem)
+
+    def _on_failure(self, node: N, problem: str) -> None:
+        self._tried += (node,)
+        self.problems[node] = problem
+        node.has_unanswered_attempt = True  # A probe decides whether the client leaves the node.
+
+    def describe(self) -> str:
+        """Name the nodes that the request or a probe has tried, each with its problem, for an error message."""
+        return self._failover.describe(self.problems)
