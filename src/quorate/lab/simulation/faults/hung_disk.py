@@ -102,8 +102,11 @@ class PersistentHungDisk(Fault):
         return None
 
 
-def can_serve_without(world: World, hung: Collection[int]) -> bool:
-    """Return whether the other nodes form every quorum, in each configuration that a replica of any group has."""
+def can_serve_without(world: World, hung: Collection[int], group_id: int | None = None) -> bool:
+    """Return whether the other nodes form every quorum, in each configuration that a replica of any group has.
+
+    With `group_id`, only that group counts.
+    """
     cluster = world.cluster
     for node in cluster.nodes:
         for group in () if node in cluster.starting else cluster.nodes[node].groups():
@@ -117,7 +120,7 @@ def can_serve_without(world: World, hung: Collection[int]) -> bool:
             ]
             sizes = quorum_sizes(group.protocol.name)
             has_quorum = configuration.quorum().is_quorum(working) if sizes is None else len(working) >= max(sizes)
-            if configuration.voters and not has_quorum:
+            if configuration.voters and not has_quorum and group_id in (None, group.group_id):
                 return False
     return True
 

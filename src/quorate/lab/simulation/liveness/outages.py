@@ -10,16 +10,19 @@ import math
 from collections.abc import Iterable, Sequence
 from itertools import permutations
 from random import Random
-from typing import Final, assert_never, get_args
+from typing import Final, get_args
 
 from quorate.lab.simulation.faults.hung_disk import THREADED_SYNC_S, can_serve_without
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
+from quorate.lab.simulation.liveness.shard_outages import SHARD_OUTAGE_S, SHARD_OUTAGE_WEIGHTS
 from quorate.lab.simulation.runtime.plan import MAX_CORE_FAULTS_S, Outage, OutageKind
 from quorate.node.config.protocols import CLUSTER_GROUP
 
-OUTAGE_KINDS: Final[tuple[OutageKind, ...]] = get_args(OutageKind)
+OUTAGE_KINDS: Final[tuple[OutageKind, ...]] = tuple(
+    kind for kind in get_args(OutageKind) if kind not in SHARD_OUTAGE_WEIGHTS
+)
 ROUND_TRIPS_MS: Final = (1, 1, 20, 80, 80, 150)
 ZONES: Final = 3
 OUTAGE_S: Final = 25.0
@@ -28,6 +31,7 @@ LONG_OUTAGE_S: Final = 630.0
 """Also outlasts those of idle connections, snapshot transfers, replica rebuilds, blocking queries and cooldowns."""
 LONG_OUTAGE_PERIOD: Final = 40
 """One of this many consecutive seeds has a long outage."""
+LONG_SHARD_OUTAGE_PROBABILITY: Final = 0.1
 CORE_FAULTS_PROBABILITY: Final = 0.25
 RESTART_AFTER_S: Final = 6.0
 """For how long a node misses writes before a slow restart."""
@@ -47,6 +51,13 @@ def generate_outages(seed: int) -> tuple[Outage, ...]:
         )
         for position, kind in enumerate(kinds)
     )
+
+
+def generate_shard_outage(seed: int) -> Outage:
+    """Return the additional outage of a sharded run. See `shard_outages`."""
+    random = Random(f"{seed}/shard outage")
+    (kind,) = random.choices([*SHARD_OUTAGE_WEIGHTS], [*SHARD_OUTAGE_WEIGHTS.values()])
+    return Outage(kind, LONG_OUTAGE_S if random.random() < LONG_SHARD_OUTAGE_PROBABILITY else SHARD_OUTAGE_S)
 
 
 class OutageFaults:
@@ -151,7 +162,7 @@ class OutageFaults:
                 world.simulation.after(RESTART_AFTER_S, restart)
                 self._undos.append(restart)
             case unknown:
-                assert_never(unknown)
+                raise AssertionError(f"{unknown} spares no healthy core")
 
     def _cut(self, host: str, others: Iterable[str]) -> None:
         self._undos.append(self._world.fault_state.cut(_both_ways(host, others)))

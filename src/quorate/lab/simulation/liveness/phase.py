@@ -73,14 +73,14 @@ class LivenessPhase:
         self._changed_at_s = 0.0
         """When the faults last started or ended."""
 
-    def run(self) -> None:
+    def run(self, outages: Sequence[Outage]) -> None:
         world = self._world
         self._members = sorted(members_of(world.operator.latest_members()))
         self._changed_at_s = self._simulation.now_s
         was_slow = world.repair_slow_disks()
         self._start_probes()
         self._separate_zones()
-        for outage in self._plan.outages:
+        for outage in outages:
             self._run_for(SLOW_WARM_UP_S if was_slow else WARM_UP_S)
             self._wait_until_served()
             self._run_outage(outage)

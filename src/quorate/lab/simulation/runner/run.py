@@ -62,8 +62,9 @@ from quorate.lab.simulation.invariants.observer import InvariantObserver
 from quorate.lab.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
 from quorate.lab.simulation.invariants.shards import SHARDS_RECOVERED_KEY, ShardInvariants
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
-from quorate.lab.simulation.liveness.outages import ROUND_TRIPS_MS, ZONES, generate_outages
+from quorate.lab.simulation.liveness.outages import ROUND_TRIPS_MS, ZONES, generate_outages, generate_shard_outage
 from quorate.lab.simulation.liveness.phase import LivenessPhase
+from quorate.lab.simulation.liveness.shard_outages import SHARD_OUTAGE_WEIGHTS, ShardOutage
 from quorate.lab.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
 from quorate.lab.simulation.runner.fault_generator import generate_injections
 from quorate.lab.simulation.runtime.cpu_cost import CpuCostModel
@@ -226,6 +227,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
     faults = options.faults
     if any(quorum_sizes(name) is not None for name in protocols):
         faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)
+    shard_outages = (generate_shard_outage(seed),) if options.shards > 1 else ()
     return Plan(
         seed=seed,
         protocol=options.protocol,
@@ -239,7 +241,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
         shards=options.shards,
         core_nodes=_choose_core_nodes(seed, options),
         liveness=options.liveness,
-        outages=generate_outages(seed) if options.liveness else (),
+        outages=generate_outages(seed) + shard_outages if options.liveness else (),
         zones=ZONES if options.liveness else 0,
         round_trip_ms=Random(f"{seed}/round trip").choice(ROUND_TRIPS_MS) if options.liveness else 1,
     )
@@ -526,12 +528,23 @@ class _Run:
             for workload in workloads:
                 for violation in workload.violations():
                     raise violation
-            if plan.outages:
-                self.liveness.run()
-                self._leaderless_since_s.clear()
-                self._settle()
+            self._run_outages()
         except DeadlockError as error:
             raise Violation("deadlock", str(error)) from error
+
+    def _run_outages(self) -> None:
+        """Run the liveness phase: first the outages that spare a healthy core, and then those of single shards."""
+        plan, servers = self.plan, {each.service_name: each.servers for each in self._workloads}
+        with_core = [outage for outage in plan.outages if outage.kind not in SHARD_OUTAGE_WEIGHTS]
+        if with_core:
+            self.liveness.run(with_core)
+            self._leaderless_since_s.clear()
+            self._settle()
+        for outage in plan.outages:
+            if outage not in with_core and plan.shards > 1:
+                ShardOutage(self._world, outage, servers[SHARDED_SERVICE]).run()
+                self._leaderless_since_s.clear()
+                self._settle()
 
     def _settle(self) -> None:
         """Wait until the healed cluster has converged, and compare the replicas."""

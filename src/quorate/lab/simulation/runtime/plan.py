@@ -65,6 +65,13 @@ OutageKind: TypeAlias = Literal[
     "slow-disks",
     "hung-disks",
     "slow-restart",
+    # One shard loses its quorum between two steps of a commit or a slot move.
+    "primary-after-prepare",
+    "primary-after-commit",
+    "participant-after-commit",
+    "source-after-release",
+    "target-after-release",
+    "source-after-adopt",
 ]
 
 

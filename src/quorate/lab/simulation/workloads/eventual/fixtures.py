@@ -116,6 +116,15 @@ class Board(EventualObject):
         return _view_of({name: value.to_plain() for name, value in vars(self).items()})
 
 
+class Label(EventualObject):
+    """The object that the liveness phase writes. It has no marks, so it allows any number of writes."""
+
+    text: crdt.Register[str]
+
+    def write(self, text: str) -> None:
+        self.text.set(text)
+
+
 def decode_view(fields: bytes) -> View:
     """Return the view of a board, given the JSON response to a read of its fields."""
     return _view_of(msgspec.json.decode(fields))

@@ -39,7 +39,7 @@ from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
 from quorate.lab.simulation.runtime.plan import Plan
 from quorate.lab.simulation.runtime.violation import Violation
-from quorate.lab.simulation.workloads.eventual.fixtures import Board, Receipt, View, marks_of
+from quorate.lab.simulation.workloads.eventual.fixtures import Board, Label, Receipt, View, marks_of
 from quorate.lab.simulation.workloads.eventual.history import (
     ALL_PLACES,
     DataDirectory,
@@ -336,7 +336,7 @@ class ObservedReplica:
         """For each object, the marks that it has, and all that it has had since this node last dropped its slot."""
         self._delayed: dict[tuple[NodeId, bytes], None] = {}
         behavior = ProcessBehavior(0.002, 0.002, has_true_time=False, on_report=self._on_execution)
-        worker = simulated_worker(load_release((), Board), behavior)
+        worker = simulated_worker(load_release((), Board, Label), behavior)
         self.router: Final = ObjectsRouter(
             cast(RouterHost, self), config, worker, partial(_ObservedListener, self), ObjectsConfig()
         )
@@ -406,7 +406,7 @@ class ObservedReplica:
 
         def check(result: EventualResult) -> None:
             self.sample()
-            if call is not None and call.method and result.problem is None:
+            if call is not None and call.method == Board.change.__name__ and result.problem is None:
                 self._check_write(self._observer.history.requests[msgspec.json.decode(call.arguments)["id"]], started_s)
             self._check_availability(key, options, started_s, result)
             on_result(result)

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from quorate.client.objects.client import AsyncObjects
+from quorate.client.objects.node_pool import EventualConsistency
 from quorate.consensus.api.replica import NodeId
+from quorate.lab.simulation.harness.probe import SHORT_DEADLINE_S, Probe
 from quorate.lab.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
+from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.invariants.state_hash import StateHashChecker
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.tracing.labels import describe_http
 from quorate.lab.simulation.workloads.eventual.client import run_client
+from quorate.lab.simulation.workloads.eventual.fixtures import Label
 from quorate.lab.simulation.workloads.eventual.history import EventualHistory
 from quorate.lab.simulation.workloads.eventual.observer import ClusterObserver
 from quorate.lab.simulation.workloads.objects import client as strong
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.probes import repeat_on_each_shard
 from quorate.services.sharded import ShardedService
 
 
@@ -30,6 +37,23 @@ class _StrongClient(strong.WorkloadClient):
 def _make_service(node: NodeId, checker: StateHashChecker) -> ShardedService:
     return ShardedService(
         "objects", partial(ObservedStore, checker, node), lambda host, config: checker.create_router(host, config)
+    )
+
+
+async def _probe(world: World, probe: Probe) -> None:
+    """Make the calls of the liveness phase. The levels `all` and `session` may need a node outside the healthy core."""
+
+    async def read(level: EventualConsistency, objects: AsyncObjects, keys: Sequence[str]) -> None:
+        await objects.get(Label, keys[0], consistency=level)
+
+    async def write(level: EventualConsistency, objects: AsyncObjects, keys: Sequence[str]) -> None:
+        await objects.call_with(level, Label.write, keys[0], str(probe.wall_clock()))
+
+    await asyncio.gather(
+        repeat_on_each_shard(world, probe, "short reads", partial(read, "one"), deadline_s=SHORT_DEADLINE_S),
+        repeat_on_each_shard(world, probe, "writes", partial(write, "one")),
+        repeat_on_each_shard(world, probe, "quorum reads", partial(read, "quorum")),
+        repeat_on_each_shard(world, probe, "quorum writes", partial(write, "quorum")),
     )
 
 
@@ -52,7 +76,13 @@ def _create_scenario(workload: Workload) -> Scenario:
             yield Violation(check, text)
 
     finish = partial(strong.check_final_state, _StrongClient.cells)
-    return Scenario(client, finish, find_violations=find_violations, unsettled_reason=observer.unsettled_reason)
+    return Scenario(
+        client,
+        finish,
+        find_violations=find_violations,
+        unsettled_reason=observer.unsettled_reason,
+        probe=partial(_probe, workload.world),
+    )
 
 
 EVENTUAL: Final = SimulatedService(

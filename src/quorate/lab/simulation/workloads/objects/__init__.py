@@ -11,6 +11,7 @@ Start with `workload`, which connects the service to the simulator.
 - `sharded_client` adds the requests that matter when the service has several shards.
 - `checker` and `deletion_checker` compare the responses with the final state.
 - `watches` follows cells, and checks the order and the staleness of their states.
+- `probes` makes the calls of the liveness phase.
 - `restores` restores the run's backups as new clusters, and checks them.
 - `observed_store` checks invariants inside the servers.
 - `worker_process` simulates the processes in which the production worker runs user code.

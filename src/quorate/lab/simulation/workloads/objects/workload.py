@@ -19,6 +19,7 @@ from quorate.lab.simulation.tracing.labels import describe_http
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.client import HISTORY_KEY, WorkloadClient, check_final_state, run_client
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.lab.simulation.workloads.objects.probes import probe_objects
 from quorate.lab.simulation.workloads.objects.releases import load_release
 from quorate.lab.simulation.workloads.objects.restores import find_restore_violations
 from quorate.lab.simulation.workloads.objects.sharded_client import ShardedClient
@@ -72,7 +73,8 @@ def _create_scenario(workload: Workload) -> Scenario:
     client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
     client = partial(run_with_watch, client, client_type.cells)
     check_restores = partial(find_restore_violations, workload, client_type.cells, _make_observed_objects)
-    return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores)
+    probe = None if world is None else partial(probe_objects, world)
+    return Scenario(client, partial(check_final_state, client_type.cells), find_violations=check_restores, probe=probe)
 
 
 OBJECTS: Final = SimulatedService(
