@@ -16,6 +16,7 @@ _EXECUTOR: Final = "quorate.services.objects.transactions.executor"
 _FORWARDER: Final = "quorate.services.objects.routing.leader_forwarder"
 _LISTING: Final = "quorate.services.objects.routing.listing"
 _LOCKS: Final = "quorate.services.objects.store.locks"
+_MOVER: Final = "quorate.services.objects.resharding.mover"
 _READS: Final = "quorate.services.objects.execution.read_only_calls"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
 _OWNERSHIP: Final = "quorate.services.objects.store.ownership"
@@ -24,6 +25,7 @@ _RETRY_STATE: Final = "quorate.client.objects.retry_state"
 _SLOTS: Final = "quorate.objects.protocol.slots"
 _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
+_OUTAGE_TESTS: Final = "tests/simulation/faults/test_shard_outages.py"
 
 
 def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:
@@ -104,6 +106,29 @@ MUTANTS: Final = (
         "Atomicity: a participant in doubt aborts without asking the primary",
         Change(_RESOLUTION, "is_committed = await self._ask_primary(attempt)", "is_committed = False"),
         check="atomic commitment",
+    ),
+    _mutant(
+        "participant_aborts_after_long_outage",
+        "Atomicity: a prepared participant aborts alone once its primary has been unreachable for a minute",
+        Change(
+            _RESOLUTION,
+            "is_committed = await self._ask_primary(attempt)",
+            """waited_ms = self._next_scan_ms - self._prepared_since_ms.get(attempt.id, self._next_scan_ms)
+                is_committed = waited_ms < 60_000 and await self._ask_primary(attempt)""",
+        ),
+        check=f"{_OUTAGE_TESTS}::test_participant_keeps_its_part_while_the_primary_is_down",
+    ),
+    _mutant(
+        "source_gives_up_after_long_outage",
+        "No lost updates: the source of a move purges rows that it has failed to deliver for a minute",
+        Change(
+            _MOVER,
+            "_row_count(part))\n        while True:",
+            """_row_count(part))
+        deadline_ms = self._host.now_ms() + 60_000
+        while self._host.now_ms() < deadline_ms:""",
+        ),
+        check=f"{_OUTAGE_TESTS}::test_source_keeps_released_rows_while_the_target_is_down",
     ),
     _mutant(
         "participant_never_asks",

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import combinations
+from itertools import combinations, count
 from random import Random
 from types import MappingProxyType
 from typing import Final
@@ -35,7 +35,7 @@ from quorate.lab.simulation.workloads.objects.fixtures import Cell, touch_all
 from quorate.lab.simulation.workloads.objects.probes import MAX_TRANSACTION_SHARDS, key_per_shard
 from quorate.lab.simulation.workloads.objects.transport import SimulatedObjects, until_done
 from quorate.objects.protocol.slots import key_slot
-from quorate.services.common.shard_map import ShardId, ShardMap
+from quorate.services.common.shard_map import ShardId, ShardMap, balanced_ranges
 from quorate.services.objects.store.commands import Adopt, Attempt, Command, Commit, Prepare, Release
 
 SHARD_OUTAGE_WEIGHTS: Final[Mapping[OutageKind, int]] = MappingProxyType(
@@ -56,7 +56,7 @@ TIMEOUT_S: Final = 10.0
 """The client's default timeout."""
 MAX_STALL_S: Final = 15.0
 RECOVERY_TIMEOUT_S: Final = 90.0
-"""The time for everything before and after the outage."""
+"""The time for the checks, and for everything before and after the outage."""
 
 
 class ShardOutage:
@@ -97,6 +97,13 @@ class ShardOutage:
         assert shard_map is not None
         return shard_map
 
+    def _first_key_to_move(self) -> str:
+        """Return a key in the first slot that an additional shard will receive."""
+        shard_map = self._map()
+        target = balanced_ranges(shard_map.ranges, [*shard_map.groups, max(shard_map.groups) + 1])
+        slot = msgspec.structs.replace(shard_map, target=target).pending_moves()[0].start
+        return next(key for number in count() if key_slot(key := f"{number}-{self._name}") == slot)
+
     # --- the client --------------------------------------------------------------------------
 
     async def _run_client(self) -> None:
@@ -104,7 +111,7 @@ class ShardOutage:
         is_commit = self._outage.kind.startswith(("primary", "participant"))
         if is_commit and len(self._map().groups) == 1:
             return  # A fault has merged all shards.
-        bystanders = [key for letter in "abc" for key in key_per_shard(world, f"{self._name}-{letter}")]
+        bystanders = [*key_per_shard(world, f"{self._name}-other"), *([] if is_commit else [self._first_key_to_move()])]
         await asyncio.gather(*map(self._write, bystanders))
         locked = key_per_shard(world, self._name)[:MAX_TRANSACTION_SHARDS] if is_commit else []
         self._progress = "waiting for the step"
@@ -115,6 +122,7 @@ class ShardOutage:
             while not self._lost_nodes:
                 with suppress(Refused, OutcomeUnknown):
                     await run()
+                await asyncio.sleep(1.0)
             self._versions |= dict.fromkeys(locked, int(self._outage.kind.endswith("commit")))
         else:
             shard_count = len(self._map().groups) + 1
@@ -123,7 +131,7 @@ class ShardOutage:
                 await asyncio.sleep(1.0)
         self._progress = "checking the cells"
         await self._check_cells(bystanders)
-        await asyncio.sleep(self._outage.for_s - TIMEOUT_S)
+        await asyncio.sleep(self._outage.for_s)
         await self._check_cells(bystanders)
         self._simulation.after(0.0, self._end)
         self._progress = "waiting for the cluster to recover"
@@ -197,8 +205,8 @@ class ShardOutage:
         voters, leader = world.operator.voters(group), world.leader(group)
         candidates = [
             nodes
-            for count in range(1, len(voters) + 1)
-            for nodes in combinations(voters, count)
+            for size in range(1, len(voters) + 1)
+            for nodes in combinations(voters, size)
             if (leader in nodes or leader not in voters) and not self._has_quorum(shard, nodes)
         ]
         lost = max(candidates, key=lambda nodes: sum(self._has_quorum(partner, nodes) for partner in partners))
