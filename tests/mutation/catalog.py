@@ -27,6 +27,7 @@ from tests.mutation.service_mutants import (
     eventual,
     objects,
     recipes,
+    routing,
     sharding,
     zookeeper_acls,
     zookeeper_frontend,
@@ -58,6 +59,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *activities.MUTANTS,
     *sharding.MUTANTS,
     *eventual.MUTANTS,
+    *routing.MUTANTS,
     *consul.MUTANTS,
 )
 

@@ -42,6 +42,7 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import PeerAdmission, describe_role_mismatch
 from quorate.node.quotas import QuotaTracker
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.decode_check import check_log, decoding
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -111,6 +112,7 @@ class ManagedNode(Protocol):
     """The parts of a node that its `GroupManager` uses."""
 
     config: NodeConfig
+    connectivity: Connectivity
     members: ClusterStore
     cluster_frontend: ClusterFrontend | None
     memory: MemoryBudget
@@ -207,6 +209,7 @@ class GroupManager:
             node.config.timing,
             host,
             outbox,
+            node.connectivity,
             admission.addresses,
             admission.known_members,
             admission.known_voters,

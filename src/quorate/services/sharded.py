@@ -143,6 +143,17 @@ class RouterHost(Protocol):
         """Return whether a message to the node can be sent now."""
         ...
 
+    def is_reachable(self, node: NodeId) -> bool:
+        """Return whether the node is connected, and messages have recently passed in both directions.
+
+        This notices a silent link seconds before `is_connected`. A message to an unreachable node may still arrive.
+        """
+        ...
+
+    def broken_links(self) -> Collection[NodeId]:
+        """Return the nodes that this node does not reach, although other nodes report that they are running."""
+        ...
+
     def is_congested(self, node: NodeId) -> bool:
         """Return whether the link to the node has a backlog, which also delays the messages of consensus."""
         ...

@@ -565,6 +565,8 @@ class ReplicatedGroup:
                 leadership.role.value,
             )
             self.proposals.on_leadership_change(leadership)
+            if leadership.leader is None and self._confirmed_reads:
+                self._fail_reads_beyond(self.replica.status().commit_index)
         self._host.on_leadership_change(self.name, previous, leadership)
         self.frontend.on_leadership_change(leadership)
 
@@ -639,6 +641,15 @@ class ReplicatedGroup:
         waiters, self._unapplied_waiters = self._unapplied_waiters, ()
         if waiters:
             self.frontend.on_outcome_unknown(waiters)
+
+    def _fail_reads_beyond(self, commit_index: int) -> None:
+        """Fail the confirmed reads that wait for entries which this node cannot receive without a leader."""
+        reads = self._confirmed_reads
+        self._confirmed_reads = [item for item in reads if item[0] <= commit_index]
+        for index, callbacks in reads:
+            if index > commit_index:
+                for callback in callbacks:
+                    callback(False)
 
     def _complete_reads(self) -> None:
         """Invoke the callbacks of the confirmed reads whose read index has been applied."""

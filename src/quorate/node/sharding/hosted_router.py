@@ -19,6 +19,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
 from quorate.net.wire.admin import RouterStatus
 from quorate.node.config.config import TimingConfig
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import EventualReport, ServiceMessage
@@ -50,6 +51,7 @@ class RouterEnvironment:
     timing: TimingConfig
     host: GroupHost
     outbox: Outbox
+    connectivity: Connectivity
     peers: Callable[[], Collection[NodeId]]
     """Returns the other members, as far as they are known without the cluster group."""
     members: Callable[[], Sequence[NodeId]]
@@ -247,6 +249,12 @@ class HostedRouter:
 
     def is_connected(self, node: NodeId) -> bool:
         return node == self.node_id or self._environment.outbox.is_connected(node)
+
+    def is_reachable(self, node: NodeId) -> bool:
+        return self._environment.connectivity.reaches(node)
+
+    def broken_links(self) -> Collection[NodeId]:
+        return self._environment.connectivity.broken_links(self.now_ms())
 
     def is_congested(self, node: NodeId) -> bool:
         return self._environment.outbox.unsent_bytes(node) > CONGESTED_BYTES

@@ -160,7 +160,9 @@ class ObjectsRouter:
     def _register_handlers(self) -> None:
         """Register the handlers for the requests that shards make of each other."""
         self.client.register(SubmitCommand, ShardFrontend.on_submit_command)
-        self.client.register(ReadObjects, lambda shard, request: shard.participant.on_read(request))
+        self.client.register(
+            ReadObjects, lambda shard, request, node: shard.participant.on_read(request, sender=node), needs_sender=True
+        )
         self.client.register(ReleaseObjects, lambda shard, request: shard.participant.on_release(request))
         self.client.register(ValidateReads, lambda shard, request: shard.participant.on_validate(request))
         self.client.register(PreparePart, lambda shard, request: shard.participant.on_prepare(request))

@@ -331,7 +331,7 @@ class ShardFrontend:
         if self.group.defer_if_backlogged(COMMIT_FLOW, self.has_capacity.set):
             self.has_capacity.clear()
         self.call_queues.tick()
-        self.participant.tick()
+        self.participant.tick(self.context.host.is_reachable)
         self.resolver.tick(now_ms)
         self.task_scheduler.tick()
         self._sweeper.tick()

@@ -5,7 +5,7 @@ leaves `Connection.session` at 0, so nothing that it sends can count as a keep-a
 
 A replicated session is never served in this mode. Its client would report that it is connected, and would trust its
 locks, while the majority expires the session. Its connection is therefore closed when the mode starts. A request to
-resume it takes the usual path, where it fails without a response, so the client keeps its session and tries again.
+resume it fails at once and without a response, so the client keeps its session and tries the next node.
 
 When the quorum returns, the connections are closed. The Java client then requests a new session. kazoo tries to resume
 the local one, is told that it has expired, and requests a new one too.
@@ -20,7 +20,7 @@ from typing import Final
 
 from quorate.net.wire.zookeeper.protocol import ConnectRequest
 from quorate.services.zookeeper.config import ZooKeeperConfig
-from quorate.services.zookeeper.server.connection import Connection
+from quorate.services.zookeeper.server.connection import Connection, ConnectionState
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.context import ServerContext
 
@@ -77,7 +77,11 @@ class ReadOnlyMode:
     def _start(self) -> None:
         LOG.warning("no leader for %d ms; serving possibly stale data to read-only clients", self._delay_ms)
         self.is_active = True
-        replicated = [connection for connection in self._connections if connection.session]
+        replicated = [
+            connection
+            for connection in self._connections
+            if connection.session or connection.state is ConnectionState.OPENING
+        ]
         self._connections.abort(replicated, "this node has no quorum, so their sessions must move to another node")
 
     def on_leader_found(self) -> None:
@@ -90,11 +94,13 @@ class ReadOnlyMode:
             self._connections.abort(connections, "read-only mode has ended")
 
     def handle_connect(self, connection: Connection, request: ConnectRequest) -> bool:
-        """Handle a connect request that opens or resumes a local session. Return False for any other request."""
+        """Handle a connect request in read-only mode or for a local session. Return False for any other request."""
         context = self._context
         is_resuming = request.session_id != 0 and request.password == LOCAL_PASSWORD
         if self.is_active and request.read_only and (is_resuming or request.session_id == 0):
             self._open(connection, request)
+        elif self.is_active:
+            connection.fail("read-only", "requested a read-write session, but this node has no leader")
         elif not is_resuming:
             return False
         elif context.group.leadership.leader is None:

@@ -56,6 +56,20 @@ async def is_refused(cluster: Cluster, request: ConnectRequest) -> bool:
     return False
 
 
+@pytest.mark.parametrize(("leaderless_s", "max_wait_s"), [(1.9, 1.5), (4, 0.1)], ids=["before", "after"])
+def test_connect_request_does_not_wait_for_a_leader_once_the_mode_starts(
+    leaderless_s: float, max_wait_s: float
+) -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            owner = await lose_quorum(cluster, leaderless_s)
+            raw = await RawClient.dial(cluster.endpoints[0])
+            raw.send_frame(ConnectRequest(0, 10_000, owner.session, owner.password).encode())
+            assert await raw.is_closed(max_wait_s)
+
+    on_simulated_loop(work)
+
+
 def test_local_session_reads_and_pings_but_never_reaches_the_group() -> None:
     async def work() -> None:
         async with Cluster() as cluster:

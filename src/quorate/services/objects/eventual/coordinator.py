@@ -101,7 +101,7 @@ class Coordinator:
         self._is_running = False
         self._tasks.cancel()
         self._queues.close()
-        self.peers.pending.close()
+        self.peers.close()
 
     def _is_over_quota(self, slots: ReplicatedRange) -> bool:
         if any(peer in slots.peers for peer in self.full_peers):
@@ -237,13 +237,13 @@ class Coordinator:
         self, request: Forward, slots: ReplicatedRange, rounds: Rounds, read_timeout_s: float, deadline_s: float
     ) -> EventualResult | None:
         """Try the other replicas until one may have executed a request. Return None if none has even refused it."""
-        # Prefer this node's zone, and in it the same replica for a slot, so that a client usually sees its own writes
-        # even without a token.
+        # Prefer a reachable replica, then this node's zone, and then the same replica for a slot, so that a client
+        # usually sees its own writes even without a token.
         first, refusal = key_slot(request.target.key) % max(len(slots.peers), 1), None
         nodes = sorted(slots.peers[first:] + slots.peers[:first], key=slots.view.learners.__contains__)
-        for node in own_zone_first(self._host, nodes):
+        for node in sorted(own_zone_first(self._host, nodes), key=self._host.is_reachable, reverse=True):
             timeout_s = deadline_s - asyncio.get_running_loop().time()
-            if not self._host.is_connected(node) or timeout_s < MIN_FORWARDED_FRACTION * request.options.timeout_s:
+            if not self.peers.may_respond(node) or timeout_s < MIN_FORWARDED_FRACTION * request.options.timeout_s:
                 continue
             if _is_read(request) and request.options == EventualOptions(timeout_s=request.options.timeout_s):
                 timeout_s = min(timeout_s, read_timeout_s)  # Any replica can respond at once, so try the next soon.
@@ -314,7 +314,7 @@ class Coordinator:
             if has_moved:
                 self._monitor.on_placement_change()
             self._sweeper.schedule_pass()
-            self.peers.pending.on_links_changed()
+            self.peers.on_links_changed()
             self._catch_up.on_topology_change(has_moved)
             if self._is_in_use():
                 self._catch_up.log_views()

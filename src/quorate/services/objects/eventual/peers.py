@@ -31,6 +31,10 @@ MESSAGE_PREFIX: Final = b"\xc1"
 """Distinguishes these messages from the router's others, because MessagePack never uses this byte."""
 MAX_WAITING_BYTES: Final = 32 << 20
 """Further messages are dropped while this many wait for a disk that has stalled."""
+UNREACHABLE_GRACE_S: Final = 0.75
+"""How long requests keep waiting for a connected peer after it has become unreachable. It may only have stalled, and a
+write that is given up has an unknown outcome.
+"""
 
 _ANTI_ENTROPY_MESSAGES: Final = (Summaries, HandedOff, DescribeSpans, SpanDescriptions, FetchObjects, FetchedObjects)
 
@@ -62,7 +66,9 @@ class PeerChannel:
         """`on_message` receives the sender, body and call ID of each message that is not a response."""
         self._host: Final = host
         self._on_message: Final = on_message
-        self.pending: Final = PendingRequests[_Request](host.random, host.is_connected)
+        self._pending: Final = PendingRequests[_Request](host.random, self.may_respond)
+        self._grace_timers: dict[NodeId, asyncio.TimerHandle | None] = {}
+        """For each peer that is connected but unreachable, the timer of its grace period, or None after that."""
         self._waiting_bytes = 0
         self._encode = msgspec.msgpack.Encoder().encode
         self._decode = msgspec.msgpack.Decoder(Envelope).decode
@@ -100,17 +106,17 @@ class PeerChannel:
         """Send a request to several nodes. The caller need not wait for all responses."""
         responses: Responses = asyncio.Queue()
         for node in nodes:
-            if not self._host.is_connected(node):
+            if not self.may_respond(node):
                 responses.put_nowait((node, None))
                 continue
-            request = _Request(self.pending, node, responses)
-            self.pending.add(request.call_id, request)
-            self.pending.start_attempt(request, node, timeout_s)
+            request = _Request(self._pending, node, responses)
+            self._pending.add(request.call_id, request)
+            self._pending.start_attempt(request, node, timeout_s)
             self._send(node, Envelope(body, request.call_id))
         return responses
 
     async def ask(self, node: NodeId, body: Body, timeout_s: float) -> Body | None:
-        """Send a request, and return the response, or None after a timeout or a disconnection."""
+        """Send a request, and return the response, or None after a timeout or once `may_respond` is false."""
         return (await self.ask_all([node], body, timeout_s).get())[1]
 
     def receive(self, sender: NodeId, message: bytes) -> None:
@@ -121,5 +127,27 @@ class PeerChannel:
             raise ValueError(f"invalid message about eventually consistent objects: {error}") from error
         if not envelope.is_response:
             self._on_message(sender, envelope.body, envelope.call_id)
-        elif (request := self.pending.get(envelope.call_id)) is not None:
+        elif (request := self._pending.get(envelope.call_id)) is not None:
             request.complete(envelope.body)
+
+    def may_respond(self, node: NodeId) -> bool:
+        """Return whether a node is connected, and has not been unreachable for `UNREACHABLE_GRACE_S`."""
+        is_silent = node in self._grace_timers and self._grace_timers[node] is None
+        return self._host.is_connected(node) and not is_silent
+
+    def on_links_changed(self) -> None:
+        host, timers = self._host, self._grace_timers
+        for node in host.peers():
+            if host.is_reachable(node) or not host.is_connected(node):
+                if (timer := timers.pop(node, None)) is not None:
+                    timer.cancel()
+            elif node not in timers:
+                timers[node] = asyncio.get_running_loop().call_later(UNREACHABLE_GRACE_S, self._end_grace, node)
+        self._pending.on_links_changed()
+
+    def _end_grace(self, node: NodeId) -> None:
+        self._grace_timers[node] = None
+        self._pending.on_links_changed()
+
+    def close(self) -> None:
+        self._pending.close()

@@ -423,7 +423,9 @@ class HttpListener:
         if request.path == "/-/nodes":
             # A client probes this path if its request is overdue, to learn whether another node would do better.
             awaited = self._executor.awaited_shards()
-            return awaited if all(self._locator.is_leaderless(shard) for shard in awaited) else ()
+            if all(map(self._locator.is_leaderless, awaited)):
+                return awaited
+            return filter(self._locator.is_cut_off_from, awaited)
         if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
             return ()
         parts = _split_path(request.path)

@@ -6,7 +6,7 @@ not own.
 A local replica reports its shard's leader. Without one, or while it knows none, this node asks all replicas
 (`FindLeader`), and believes only the node that names itself. Requests are never sent to a guessed node, because a write
 that is sent to a dead node has an unknown outcome, whereas a write that waits here is known not to have been executed.
-A leader is forgotten when it steps down, when the connection to it is lost, and when it stops responding.
+A leader is forgotten when it steps down, when its node is unreachable, and when its router stops responding.
 
 A node that is cut off from the cluster group's leader has a stale slot map and stale replica sets. So while a slot is
 refused or a leader cannot be found, it also asks its peers in turn (`FindShard`). Every version of the map was
@@ -125,11 +125,11 @@ class ShardLocator:
         return True
 
     def nearest_replica(self, shard: ShardId) -> NodeId | None:
-        """Return this node if it holds a replica of the shard, or else a connected one, if possible in this zone."""
+        """Return this node if it holds a replica of the shard, or else a reachable one, if possible in this zone."""
         replicas = self._host.replicas(shard)
         if self.node_id in replicas:
             return self.node_id
-        return next((node for node in own_zone_first(self._host, replicas) if self._host.is_connected(node)), None)
+        return next((node for node in own_zone_first(self._host, replicas) if self._host.is_reachable(node)), None)
 
     def zone_of(self, node: NodeId) -> str:
         return self._host.zone_of(node)
@@ -165,7 +165,7 @@ class ShardLocator:
         if not nodes:
             self.ask_next_peer(shard)
         for node in nodes:
-            if node != self.node_id and self._host.is_connected(node):
+            if node != self.node_id and self._host.is_reachable(node):
                 self._messenger.send(node, FindLeader(shard))
 
     def is_leaderless(self, shard: ShardId) -> bool:
@@ -174,6 +174,10 @@ class ShardLocator:
             return False
         since_ms = self._leader(shard).sought_since_ms
         return shard in self.local or since_ms is None or self._host.now_ms() - since_ms >= SEARCH_GRACE_MS
+
+    def is_cut_off_from(self, shard: ShardId) -> bool:
+        """Return whether a broken link of this node may be the only reason why it knows no leader of the shard."""
+        return self.is_leaderless(shard) and not {*self._host.replicas(shard)}.isdisjoint(self._host.broken_links())
 
     def readable_replica(self, shard: ShardId) -> LocalShard | None:
         """Return the shard's local replica, unless it is joining or cut off, and so may not serve reads."""
@@ -225,7 +229,7 @@ class ShardLocator:
         if now_ms < self._next_peer_query_ms:
             return
         self._next_peer_query_ms = now_ms + QUERY_INTERVAL_MS
-        peers = [node for node in sorted(self._host.peers()) if self._host.is_connected(node)]
+        peers = [node for node in sorted(self._host.peers()) if self._host.is_reachable(node)]
         if peers:
             self._peer_query_count += 1
             self._messenger.send(peers[self._peer_query_count % len(peers)], FindShard(shard, self.map.version))
@@ -265,7 +269,7 @@ class ShardLocator:
             self._set_leader(shard, status.leader, status.term)
 
     def on_status(self, sender: NodeId, status: LeaderStatus) -> None:
-        if not self.is_sharded or self.is_leading(status.shard):
+        if not self.is_sharded or self.is_leading(status.shard) or not self._host.is_reachable(sender):
             return
         leader = self._leader(status.shard)
         if status.leader == sender:
@@ -291,8 +295,12 @@ class ShardLocator:
             if self._host.is_dropped(shard):
                 self._set_leader(shard, None, 0)
                 self._leaders.pop(shard, None)
-            elif leader.node is not None and not self._host.is_connected(leader.node):
+            elif leader.node is not None and not self._host.is_reachable(leader.node):
                 self._set_leader(shard, None, leader.term)
+            elif leader.node is None and (shard in self.local or leader.sought_since_ms is not None):
+                # The leader may be reachable again, and no election would announce that.
+                leader.next_query_ms = 0
+                self.query(shard)
 
     def tick(self, now_ms: int) -> None:
         """Forget the leaders that have stopped responding."""

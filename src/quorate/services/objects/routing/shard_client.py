@@ -42,7 +42,7 @@ RETRY_DELAY_S: Final = 0.05
 MAX_HANDLER_S: Final = 30.0
 """A handler is cancelled after this time, because its caller may have given up long ago."""
 
-Handler: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
+Handler: TypeAlias = Callable[..., Awaitable[Any]]
 """Receives the local `ShardFrontend` and a `RequestBody`, and returns a `ResponseBody` or None. A coroutine needs a
 task, so the handlers of frequent requests return a future instead.
 """
@@ -53,7 +53,7 @@ class ShardGone(Exception):
 
 
 class RequestLost(Exception):
-    """Raised if a request that must not be resent has no response. It may have been executed, or may still be."""
+    """Raised if a request has no response and is not sent again. It may have been executed, or may still be."""
 
 
 class _Request(PendingRequest):
@@ -90,8 +90,8 @@ class ShardClient:
         self._host: Final = host
         self._locator: Final = locator
         self._messenger: Final = messenger
-        self._handlers: Final[dict[type, tuple[Handler, bool]]] = {}
-        self._pending: Final = PendingRequests[_Request](host.random, host.is_connected)
+        self._handlers: Final[dict[type, tuple[Handler, bool, bool]]] = {}
+        self._pending: Final = PendingRequests[_Request](host.random, host.is_reachable)
         self.timeouts: Final = Timeouts()
         self._handler_deadlines: Final = DeadlineQueue(_cancel_all)
         self._running: Final[dict[ShardId, dict[tuple[NodeId, int], tuple[asyncio.Future[Any], bool]]]] = {}
@@ -100,9 +100,14 @@ class ShardClient:
         """The replica of each shard that last responded to `request_any`."""
         locator.listeners.append(self._on_leader_change)
 
-    def register(self, request_type: type, handler: Handler, *, needs_leader: bool = True) -> None:
-        """Set the handler for a type of request. If it `needs_leader`, it starts only on a ready leader."""
-        self._handlers[request_type] = handler, needs_leader
+    def register(
+        self, request_type: type, handler: Handler, *, needs_leader: bool = True, needs_sender: bool = False
+    ) -> None:
+        """Set the handler for a type of request.
+
+        If it `needs_leader`, it starts only on a ready leader. If it `needs_sender`, that node is its third argument.
+        """
+        self._handlers[request_type] = handler, needs_leader, needs_sender
 
     def owner(self, slot: int) -> ShardId:
         """Return the best guess for the shard that owns a slot."""
@@ -113,17 +118,20 @@ class ShardClient:
         if not self._locator.on_wrong_shard(slot, shard_id) or self.owner(slot) == shard_id:
             await asyncio.sleep(RETRY_DELAY_S / 2)
 
-    async def request(self, shard_id: ShardId, request: RequestBody, resend: bool = True) -> Any:
+    async def request(
+        self, shard_id: ShardId, request: RequestBody, resend: bool = True, *, waits_for_leader: bool = True
+    ) -> Any:
         """Send a request to a shard's leader, and return its handler's response. The caller must set a timeout.
 
         Args:
             shard_id: The shard, which may have its leader on this node.
             request: The request.
             resend: If False, the request is executed at most once.
+            waits_for_leader: If False, the request ends as soon as the shard has no leader that this node can reach.
 
         Raises:
             ShardGone: The shard was dropped. With `resend`, an earlier attempt may have been executed before that.
-            RequestLost: `resend` is False, and the request was sent but has no response.
+            RequestLost: The request has no response, and `resend` or `waits_for_leader` forbids another attempt.
         """
         call_id, pending = self._add_pending(shard_id)
         interval_s = RESEND_INTERVAL_S if resend else LOST_AFTER_S
@@ -143,6 +151,8 @@ class ShardClient:
                         interval_s = min(2 * interval_s, MAX_RESEND_INTERVAL_S)
                     if response is None or self._locator.known_leader(shard_id) != leader:
                         continue
+                elif not waits_for_leader and self._locator.is_leaderless(shard_id):
+                    raise RequestLost(f"shard {shard_id} has no reachable leader")
                 await self._wait(pending, None, RETRY_DELAY_S)
         finally:
             self._pending.pop(call_id)
@@ -165,7 +175,7 @@ class ShardClient:
                 self._check_exists(shard_id)
                 nodes = self._replicas_by_preference(shard_id)
                 for node in own_zone_first(self._host, nodes) if _is_weak_read(request) else nodes:
-                    if not self._host.is_connected(node):
+                    if not self._host.is_reachable(node):
                         continue
                     message = ShardRequest(call_id, shard_id, request)
                     response = await self._send(node, message, pending, RESEND_INTERVAL_S)
@@ -239,7 +249,7 @@ class ShardClient:
         pending.wake()
 
     def on_topology_change(self) -> None:
-        """Stop waiting for responses from nodes that are no longer connected."""
+        """Stop waiting for responses from nodes that are no longer reachable."""
         self._pending.on_links_changed()
 
     def _on_leader_change(self, shard: ShardId) -> None:
@@ -260,9 +270,10 @@ class ShardClient:
         running, caller = self._running.setdefault(request.shard, {}), (sender, request.call_id)
         if caller in running:
             return
-        handler, needs_leader = self._handlers[type(request.body)]
+        handler, needs_leader, needs_sender = self._handlers[type(request.body)]
         if self._can_serve(request.shard, needs_leader):
-            future = asyncio.ensure_future(handler(self._locator.local[request.shard], request.body))
+            local, body = self._locator.local[request.shard], request.body
+            future = asyncio.ensure_future(handler(local, body, sender) if needs_sender else handler(local, body))
             if future.done():
                 self._respond(sender, ShardResponse(request.call_id, future.result()))
                 return

@@ -8,7 +8,7 @@ To learn when to read again, the node long-polls each watched shard for the keys
 Idle watches thus cost one poll per shard, and replicas keep no state about them. Whenever the keys are not known, the
 node reads all watched objects of the shard again: after a snapshot installation, a slot move, a recovery, or a poll
 without a response. A replica responds only after a read index, so a node that is cut off cannot mistake that for an
-idle shard. Its reads then fail too, which ends the watches with an error.
+idle shard. If it also knows no leader, it ends the watches with an error, so that their clients try another node.
 """
 
 from __future__ import annotations
@@ -26,7 +26,14 @@ from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.background import BackgroundTasks
-from quorate.services.objects.execution.result import STRONG_READ, RequestResult, await_result
+from quorate.services.objects.execution.result import (
+    STRONG_READ,
+    RequestResult,
+    await_result,
+    no_quorum_reason,
+    shard_failure,
+    unavailable,
+)
 from quorate.services.objects.routing.locator import LocalShard, ShardLocator
 from quorate.services.objects.routing.messages import PolledWrites, PollWrites
 from quorate.services.objects.routing.reads import ReadRouter
@@ -178,13 +185,24 @@ class WatchHub:
                 async with asyncio.timeout(POLL_TIMEOUT_S):
                     polled: PolledWrites = await self._client.request_any(shard, PollWrites(revision))
                 revision, keys = polled.revision, polled.keys
-            except (TimeoutError, ShardGone):
+            except ShardGone:
                 keys = None
+            except TimeoutError:
+                keys = None
+                if self._locator.is_leaderless(shard):
+                    await self._end_watches(shard)
             changed = [*objects.values()] if keys is None else [objects[key] for key in keys if key in objects]
             if changed:
                 await self._wake(watched.needs_read.set for watched in changed)
             await asyncio.sleep(POLL_PAUSE_S)
         del self._polled[shard]
+
+    async def _end_watches(self, shard: ShardId) -> None:
+        """End the watches of a shard without a leader. A read would delay that error by `READ_TIMEOUT_S`."""
+        is_sharded = self._locator.is_sharded
+        failure = shard_failure(shard, no_quorum_reason(shard)) if is_sharded else unavailable("there is no leader")
+        watchers = [watcher for watched in self._polled[shard].values() for watcher in watched.watchers]
+        await self._wake(partial(watcher.deliver, failure) for watcher in watchers)
 
     async def _wake(self, callbacks: Iterable[Callable[[], None]], weight: int = 1) -> None:
         def steps() -> Steps[None]:

@@ -159,7 +159,8 @@ class NewerCodeClient:
             return False
 
     def _nodes(self) -> list[NodeId]:
-        return sorted(self._schemas.newer_nodes(), key=self._silent_nodes.__contains__)
+        nodes = self._schemas.newer_nodes()
+        return sorted(nodes, key=lambda node: (not self._host.is_reachable(node), node in self._silent_nodes))
 
     async def find_catalogue(self, name: str) -> Catalogue | Problem:
         """Return the catalogue by which to route a request that this node's own catalogue does not cover.

@@ -274,7 +274,7 @@ class Coordinator:
     async def _request(self, shard: ShardId, request: RequestBody, resend: bool = True) -> Any:
         await self._find_leader(shard)
         try:
-            response = await self._client.request(shard, request, resend)
+            response = await self._client.request(shard, request, resend, waits_for_leader=False)
         except (RequestLost, ShardGone):
             raise AttemptFailed from None
         self.awaited_shards.pop(shard, None)

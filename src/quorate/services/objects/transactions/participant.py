@@ -7,12 +7,13 @@ prepares it or has it validated. It does wait at write locks, since an attempt t
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
+from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import TransactionLock
@@ -34,26 +35,33 @@ MAX_RESPONSE_BYTES: Final = 1 << 20
 """A response to `ReadObjects` ends with the object that brings its states to this size."""
 
 
+class _RemoteLock(NamedTuple):
+    """An advisory lock, and the node that coordinates its transaction."""
+
+    lock: TransactionLock
+    coordinator: NodeId
+
+
 class Participant:
     """Handles the requests that the coordinators of cross-shard transactions send to one replica."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica: Final = replica
         self._store: Final = replica.store
-        self._locks: dict[int, TransactionLock] = {}
+        self._locks: dict[int, _RemoteLock] = {}
         """The advisory locks that remote transactions hold or wait for, by `ReadObjects.lock_id`."""
 
-    def on_read(self, request: ReadObjects) -> Awaitable[ObjectRows]:
+    def on_read(self, request: ReadObjects, *, sender: NodeId) -> Awaitable[ObjectRows]:
         rows: dict[bytes, Row | None] = {}
         if request.lock_id or (response := self._read(request, rows)) is None:
-            return self._wait_and_read(request, rows)
+            return self._wait_and_read(request, rows, sender)
         future: asyncio.Future[ObjectRows] = asyncio.get_running_loop().create_future()
         future.set_result(response)
         return future
 
-    async def _wait_and_read(self, request: ReadObjects, rows: dict[bytes, Row | None]) -> ObjectRows:
+    async def _wait_and_read(self, request: ReadObjects, rows: dict[bytes, Row | None], sender: NodeId) -> ObjectRows:
         if request.lock_id:
-            await self._lock(request.lock_id, request.targets)
+            await self._lock(request.lock_id, request.targets, sender)
         while (response := self._read(request, rows)) is None:
             locked_key = next(key for key in map(object_key, request.targets) if key not in rows)
             await wait_until_unlocked(self._store, locked_key)
@@ -79,11 +87,11 @@ class Participant:
                 break
         return ObjectRows(rows)
 
-    async def _lock(self, lock_id: int, targets: tuple[ObjectName, ...]) -> None:
+    async def _lock(self, lock_id: int, targets: tuple[ObjectName, ...], coordinator: NodeId) -> None:
         """Take an advisory lock, and wait until the writes of its earlier holders have been applied."""
-        lock = self._locks.get(lock_id)
-        if lock is None:
-            lock = self._locks[lock_id] = self._replica.call_queues.lock_objects(targets)
+        if lock_id not in self._locks:
+            self._locks[lock_id] = _RemoteLock(self._replica.call_queues.lock_objects(targets), coordinator)
+        lock = self._locks[lock_id].lock
         await lock.ready
         speculative = self._replica.speculative
         for key in map(object_key, targets):
@@ -96,8 +104,8 @@ class Participant:
         return Vote()
 
     def _unlock(self, lock_id: int) -> None:
-        if (lock := self._locks.pop(lock_id, None)) is not None:
-            lock.release()
+        if (remote := self._locks.pop(lock_id, None)) is not None:
+            remote.lock.release()
 
     async def on_validate(self, request: ValidateReads) -> Vote | None:
         if not await self._replica.read_index():
@@ -127,10 +135,14 @@ class Participant:
         else:
             vote.set_result(Vote(result) if isinstance(result, Aborted) else None)
 
-    def tick(self) -> None:
-        """Forget the advisory locks that have expired, because their coordinators have failed."""
-        if self._locks:
-            self._locks = {lock_id: lock for lock_id, lock in self._locks.items() if not lock.is_released}
+    def tick(self, is_reachable: Callable[[NodeId], bool]) -> None:
+        """Drop the advisory locks that have expired or whose coordinator is unreachable. Prepared attempts stay locked.
+
+        Each queued transaction of a failed coordinator would otherwise hold its objects in turn, until it expired.
+        """
+        for lock_id, remote in [*self._locks.items()]:
+            if remote.lock.is_released or not is_reachable(remote.coordinator):
+                self._unlock(lock_id)
 
     def is_idle(self) -> bool:
         return not self._locks

@@ -228,7 +228,7 @@ class AntiEntropy:
                 await pull.run(table.apply)
                 has_replica = has_replica or node in replicas
             except PullError:
-                if self._host.is_connected(node):
+                if self._peers.may_respond(node):
                     raise
                 skipped.add(node)
         if not has_replica and slots.shard not in optional_shards:

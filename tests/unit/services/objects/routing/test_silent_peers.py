@@ -1,0 +1,169 @@
+"""Tests that requests between nodes stay in their zone, and do not wait long for a peer whose packets are dropped."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from quorate.lab.simulation.harness.cluster import SimulatedCluster, node_host
+from quorate.lab.simulation.runtime.gc_control import isolated_run
+from quorate.net.http1.client import HttpClient
+from quorate.node.config.config import PlacementConfig
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.objects.eventual.requests import Replicas
+from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.http.listener import HttpListener
+from quorate.services.objects.routing.messages import ReadObjects
+from quorate.services.objects.routing.watches import is_failure
+from tests.support.eventual_cluster import EventualCluster
+from tests.support.objects_cluster import APPLES, Cluster
+from tests.unit.services.objects.transactions.bank import Bank
+
+pytestmark = pytest.mark.integration
+
+ZONES = "abca"
+
+
+@pytest.fixture(autouse=True)
+def _isolate() -> Iterator[None]:
+    with isolated_run():
+        yield
+
+
+def drop_packets(cluster: Cluster, node: int, peers: Iterable[int]) -> None:
+    for peer in peers:
+        if peer != node:
+            cluster.simulation.network.cut(node_host(node), node_host(peer))
+            cluster.simulation.network.cut(node_host(peer), node_host(node))
+
+
+@contextmanager
+def within(cluster: Cluster, limit_s: float) -> Iterator[None]:
+    """Check the simulated duration of a block."""
+    start_s = cluster.simulation.now_s
+    yield
+    assert cluster.simulation.now_s - start_s < limit_s
+
+
+async def probe(cluster: Cluster, node: int) -> tuple[int, bytes]:
+    """Return the status and the body of the response to a client's probe."""
+    listener = HttpListener(cluster.frontend(node), FrontendConfig(node_host(node), 8000))
+    await listener.start()
+    await listener.open()
+    response = await HttpClient(node_host(node), 8000).request("GET", "/-/nodes", {"quorate-require-leader": "true"})
+    return response.status, response.body
+
+
+def test_eventual_writes_and_weak_reads_use_the_replica_in_their_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimulatedCluster, "_placement", lambda _, node: PlacementConfig(zone=ZONES[node]))
+    cluster = EventualCluster(4)
+    cluster.sleep(1)
+    cluster.reshard(2, 3)
+    cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)) and cluster.has_caught_up())
+    for node, zone in enumerate(ZONES):
+        for peer, peer_zone in enumerate(ZONES):
+            if zone != peer_zone:
+                cluster.simulation.network.link(node_host(node), node_host(peer)).delay_s = 0.04, 0.04
+    router, weak = cluster.frontend(0), ObjectReadOptions(ConsistencyLevel.EVENTUAL)
+    [shard] = {0, 1} - router.shards.keys()
+    keys = [key for key in map(str, range(16)) if router.locator.owner(key_slot(key)) == shard]
+    router.client._preferred[shard] = 1  # As after a strong read from there.
+    assert router.locator.nearest_replica(shard) == 3
+    assert json.loads(cluster.run(0, probe(cluster, 0))[1])["zone"] == "a"
+    for key in keys:
+        with within(cluster, 0.08):
+            cluster.write(0, key, "view")
+            assert not cluster.run(0, router.call(ObjectName("cell", key), "count", b"{}", read_options=weak)).problem
+
+    cluster.simulation.network.cut(node_host(0), node_host(3))
+    cluster.sleep(1.2)
+    with within(cluster, 0.4):
+        cluster.write(0, keys[0], "view")
+        assert not cluster.run(0, router.call(ObjectName("cell", keys[0]), "count", b"{}", read_options=weak)).problem
+
+
+def test_eventual_quorum_outlasts_a_stall_but_not_a_partition() -> None:
+    cluster = EventualCluster()
+    cluster.sleep(0.5)
+    cluster.nodes.machine(1).pause()
+    cluster.simulation.start(cluster.nodes.machine(0), asyncio.sleep(1.3)).add_done_callback(
+        lambda _: cluster.nodes.machine(1).resume()
+    )
+    cluster.write(0, "cart", "view", replicas=Replicas.ALL)
+    cluster.sleep(0.5)
+    drop_packets(cluster, 0, range(3))
+    with within(cluster, 2.2):
+        problem = cluster.call(0, "cart", "view", Replicas.QUORUM).problem
+    assert problem is not None and problem.code == "unavailable"
+
+
+def test_advisory_locks_of_a_silent_coordinator_are_released() -> None:
+    bank = Bank()
+    hot, coordinator = ObjectName("cell", bank.account(1)), bank.leader_of(0)
+    for lock_id in range(1, 5):
+        locking = bank.frontend(coordinator).client.request(1, ReadObjects((hot,), False, lock_id))
+        bank.simulation.start(bank.nodes.machine(coordinator), locking)
+    bank.sleep(0.1)
+    drop_packets(bank, coordinator, range(3))
+    with within(bank, 1.5):
+        assert bank.add(bank.leader_of(1), hot, 1).problem is None
+
+
+def test_transaction_releases_its_objects_when_another_shard_falls_silent() -> None:
+    bank = Bank()
+    hot, lost = bank.account(0), bank.account(2)
+    for _ in range(5):
+        bank.start("transfer", 0, source=hot, to=lost)
+    bank.step_until(lambda: len(bank.leading(0).call_queues._locks) > 1 and bank.leading(2).participant._locks)
+    bank.step_until(lambda: not bank.leading(2).participant._locks)
+    bank.step_until(lambda: bank.leading(2).participant._locks)  # The coordinator awaits the response with the rows.
+    drop_packets(bank, bank.leader_of(2), range(3))
+    with within(bank, 1.6):
+        assert bank.add(bank.leader_of(0), ObjectName("cell", hot), 1).problem is None
+
+
+def test_busy_node_tells_clients_to_leave_while_it_is_cut_off_from_one_shard() -> None:
+    bank = Bank()
+    node, slow, lost = bank.leader_of(0), bank.account(1), bank.account(2)
+    bank.sleep(8)  # Just after the start, an unreachable node may still be connecting.
+    bank.value(bank.start_count(lost, node))
+    drop_packets(bank, node, [bank.leader_of(2)])
+    for key, pause_s in (lost, 1.5), (slow, 0.01):
+        call = bank.frontend(node).call(ObjectName("cell", key), "add", b'{"n": 1, "takes_s": 0.1}', timeout_s=2)
+        bank.simulation.start(bank.nodes.machine(node), call)
+        bank.sleep(pause_s)
+    assert bank.run(node, probe(bank, node))[0] == 503
+    assert bank.frontend(node).awaited_shards().keys() == {1, 2}
+
+    bank.sleep(1)
+    network, hosts = bank.simulation.network, (node_host(node), node_host(bank.leader_of(2)))
+    network.reset(*hosts)
+    network.heal(*hosts)
+    network.heal(*reversed(hosts))
+    bank.wait_until(lambda: bank.frontend(node).locator.known_leader(2) is not None, 3)
+
+
+def test_node_without_a_leader_ends_its_watches_and_confirmed_reads() -> None:
+    cluster = Cluster()
+    cluster.sleep(1.5)
+    node, outcomes = cluster.follower, list[bool]()
+    group = cluster.nodes.group(node)
+    assert group is not None
+    group._confirmed_reads.append((group.applied_index + 100, [outcomes.append]))  # As on a follower that lags.
+
+    async def watch() -> None:
+        with cluster.frontend(node).watches.watch(APPLES) as watcher:
+            await watcher.next(None)
+            await asyncio.sleep(0.2)
+            drop_packets(cluster, node, range(3))
+            result = await watcher.next(2.2)
+            assert result is not None and is_failure(result)
+
+    cluster.run(node, watch())
+    assert outcomes == [False]
