@@ -376,6 +376,12 @@ class GroupManager:
         """Return the reason for each enabled service that this node cannot serve."""
         return dict(self._problems.values())
 
+    def loading_services(self) -> list[str]:
+        """Return the services that the directory places on this node, but that do not run here yet."""
+        directory, running = self._current_directory(), self._running_services()
+        records = () if directory is None else directory.groups.values()
+        return sorted({each.service for each in records if each.service not in running and self._is_placed_here(each)})
+
     async def hosting_problem(self, name: str) -> str | None:
         """Return why this node could not serve a service that is about to be enabled, or None if it could."""
         try:

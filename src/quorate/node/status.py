@@ -18,6 +18,7 @@ from quorate.net.wire.admin import (
     ConsoleStatus,
     DirectoryStatus,
     GroupStatus,
+    HealthCheck,
     MembershipStatus,
     NodeStatus,
     RouterStatus,
@@ -30,6 +31,7 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitor import NodeMonitor
+from quorate.node.monitoring.conditions import find_conditions
 from quorate.node.quotas import QuotaTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.context import SecurityContext
@@ -87,11 +89,28 @@ class StatusReporter:
 
     def status(self) -> NodeStatus:
         """Return the current status document."""
+        routers = tuple(router.describe() for router in self._group_manager.routers.values())
+        status = self._measure(self._node.groups(), routers)
+        return replace(status, conditions=find_conditions(status))
+
+    def unready_reason(self, service: str) -> str | None:
+        """See `FrontendConfig.unready_reason`. This skips the other services, which may have hundreds of shards."""
+        status = self._measure([group for group in self._node.groups() if group.service_name == service], ())
+        conditions = (each for each in find_conditions(status) if each.subject in ("", service))
+        return next((each.code for each in conditions if HealthCheck.READY in each.fails), None)
+
+    def _describe_group(self, group: ReplicatedGroup) -> GroupStatus:
+        status = group.describe()
+        if status.leader is None:
+            return replace(status, reported_leader=self._node.peer_status.reported_leader(group))
+        return status
+
+    def _measure(self, replicas: Sequence[ReplicatedGroup], routers: tuple[RouterStatus, ...]) -> NodeStatus:
+        """Return a status document that has no conditions yet."""
         node, admission, manager = self._node, self._admission, self._group_manager
         config, store, directory = node.config, node.members, node.members.directory
         identity, wal, tls = self._data_dir.identity, self._data_dir.wal, self._security.tls
-        routers = tuple(router.describe() for router in manager.routers.values())
-        groups = tuple(_with_router_stats(group.describe(), routers) for group in node.groups())
+        groups = tuple(_with_router_stats(self._describe_group(group), routers) for group in replicas)
         pending_groups = {str(group): version for group, version in store.pending_groups().items()}
         services = directory.filter_services(SERVICES) or config.services
         if config.is_data_node:
@@ -123,6 +142,7 @@ class StatusReporter:
             members=admission.describe_members(node.peer_status.connected_nodes()),
             groups=groups,
             routers=routers,
+            loading_services=tuple(manager.loading_services()),
             service_problems=manager.problems(),
             quotas=node.quotas.describe({part.service for parts in (groups, routers) for part in parts}),
             memory_limit_bytes=self._environment.memory_limit_bytes,

@@ -918,7 +918,12 @@ class FrontendConfig:
     wal_size_bytes: Callable[[], int] = lambda: 0
     """Returns the size of the WAL, which all groups of the node share."""
     is_disk_hung: Callable[[], bool] = lambda: False
-    """Returns whether the node's disk has stopped responding. The API's health check must fail while it has."""
+    """Returns whether the node's disk has stopped responding. Even a check that needs no leader must fail then."""
+    unready_reason: Callable[[], str | None] = lambda: None
+    """Returns the code of a condition that makes the node unready for this unsharded service, or None.
+
+    The API's readiness check must fail while there is one. The code has no details, so anonymous callers may see it.
+    """
     heartbeat_interval_ms: int = 80
     election_timeout_ms: int = 300
     """The node's timing, which the frontend reports to clients on request."""

@@ -7,15 +7,20 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from quorate.services.config import ServiceConfig, ServiceContext
 from quorate.services.consul.config import ConsulConfig
+from quorate.services.consul.monitoring import CONSUL_MONITORING
 from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.common.monitoring import ETCD_MONITORING
+from quorate.services.monitoring import ServiceMonitoring
 from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.monitoring import OBJECTS_MONITORING
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.services.zookeeper.monitoring import ZOOKEEPER_MONITORING
 
 if TYPE_CHECKING:
     from quorate.services.api import RestorableStore, Service
@@ -80,6 +85,8 @@ class ServiceSpec:
     """The dotted key of the service's storage quota."""
     free_space_advice: str = "delete data"
     """Tells the operator how to get below the storage quota."""
+    monitoring: ServiceMonitoring = field(default_factory=ServiceMonitoring)
+    """The conditions and metrics that are specific to the service."""
 
     @property
     def quota_advice(self) -> str:
@@ -120,6 +127,7 @@ _SPECS: Final = (
         port=2181,
         module="quorate.services.zookeeper.service",
         config_type=ZooKeeperConfig,
+        monitoring=ZOOKEEPER_MONITORING,
         protocol="zab",
         is_default=True,
         restore_effect="all sessions have expired, and their ephemeral znodes are deleted",
@@ -132,6 +140,7 @@ _SPECS: Final = (
         port=2379,
         module="quorate.services.etcd.service",
         config_type=EtcdConfig,
+        monitoring=ETCD_MONITORING,
         advertises_urls=True,
         # HTTP/1.1 comes last, because some gRPC clients advertise both protocols and fail if it is selected.
         alpn=("h2", "http/1.1"),
@@ -148,6 +157,7 @@ _SPECS: Final = (
         port=8000,
         module="quorate.services.objects.service",
         config_type=ObjectsConfig,
+        monitoring=OBJECTS_MONITORING,
         advertises_urls=True,
         launcher="quorate serve FILE",
         restore_effect="every object has a new revision",
@@ -160,6 +170,7 @@ _SPECS: Final = (
         port=8500,
         module="quorate.services.consul.service",
         config_type=ConsulConfig,
+        monitoring=CONSUL_MONITORING,
         restore_effect="every result has a new index, so a blocking query that resumes returns at once",
         extra_listeners=(ListenerSpec("dns", "DNS", 8600, uses_udp=True),),
         free_space_advice="delete keys (`consul kv delete -recurse PREFIX`), sessions, services or ACL tokens",

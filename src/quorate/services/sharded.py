@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias
 
 from quorate.common.runtime.random_source import RandomSource
 from quorate.consensus.api.replica import NodeId
-from quorate.net.wire.admin import SchemaStatus
+from quorate.net.wire.admin import EventualStatus, SchemaStatus
 from quorate.services.api import Frontend, FrontendConfig, Group, Service, Store
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.schema_registry import SchemaChange, SchemaRegistry
@@ -258,6 +258,10 @@ class Router(Protocol):
 
     def local_usage(self, shard: ShardId) -> tuple[int, int]:
         """Return the number of objects that the `local_state` has in a shard's slots, and their size in bytes."""
+        ...
+
+    def describe_eventual(self) -> EventualStatus | None:
+        """Return the state of the eventually consistent objects, or None if there are no such classes or data."""
         ...
 
     def describe_schemas(self) -> SchemaStatus:

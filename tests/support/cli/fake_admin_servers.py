@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from tests.support.node.status_documents import with_conditions
+
 Responder = Callable[[bytes], bytes]
 
 
@@ -184,7 +186,7 @@ def fake_cluster(
             if method == b"POST":
                 return post(node, path.decode(), json.loads(request.partition(b"\r\n\r\n")[2]))
             if path == b"/status":
-                return http_response(json.dumps(status).encode())
+                return http_response(json.dumps(with_conditions(status)).encode())
             if path == b"/members":
                 return http_response(json.dumps(make_members_response(status)).encode())
             return b""

@@ -11,6 +11,7 @@ from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
 from quorate.cli.doctor.survey import NodeReport, Survey
 from quorate.net.wire.admin import Diagnostics, NodeStatus, ShardList, ShardStatus
 from tests.support.cli.fake_admin_servers import make_group_status, make_node_status
+from tests.support.node.status_documents import with_conditions
 
 
 class FakeCluster:
@@ -48,7 +49,10 @@ class FakeCluster:
         self.shards.append(ShardStatus(shard, group, 1, (), tuple(moving_to or voters), (), (), False, voters[0], {}))
 
     def survey(self) -> Survey:
-        responses = {node: StatusResponse(msgspec.convert(raw, NodeStatus), raw) for node, raw in self.statuses.items()}
+        responses = {
+            node: StatusResponse(msgspec.convert(with_conditions(raw), NodeStatus), raw)
+            for node, raw in self.statuses.items()
+        }
         view = ClusterView(tuple(NodeQueryResult(node, None, responses.get(node), "refused") for node in self.nodes))
         shards = ShardList(1, tuple(self.shards), (), None, 3, "") if self.shards else None
         return Survey(view, {node: self.reports[node] for node in responses}, shards)

@@ -67,6 +67,8 @@ class RecordingRouter(NoFrontend):
         for record in self.local_state.snapshot():
             yield record
 
+    def describe_eventual(self) -> None: ...
+
     def describe_schemas(self) -> SchemaStatus:
         return SchemaStatus()
 

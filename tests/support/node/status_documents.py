@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from quorate.net.wire.admin import GroupStatus, NodeStatus
+from quorate.node.monitoring.conditions import find_conditions
 
 
 def group(service: str = "zookeeper", **changes: Any) -> dict[str, Any]:
@@ -89,7 +90,13 @@ def status(**changes: Any) -> NodeStatus:
         "wal_fsync_in_thread": False,
         "event_loop_max_stall_ms": 31.25,
     }
-    return msgspec.convert(document | changes, NodeStatus)
+    return msgspec.convert(with_conditions(document | changes), NodeStatus)
+
+
+def with_conditions(document: dict[str, Any]) -> dict[str, Any]:
+    """Return the document with the conditions that a node would derive from it, if there are any."""
+    conditions = find_conditions(msgspec.convert(document, NodeStatus))
+    return document | {"conditions": msgspec.to_builtins(conditions)} if conditions else document
 
 
 FORMING = {

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
 
+from msgspec.structs import replace
+
 from quorate.cli.common.admin_client import (
     AccessDeniedError,
     AdminRequestError,
@@ -23,10 +25,28 @@ from quorate.cli.common.admin_client import (
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.tables import format_bytes
 from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
-from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus, RegisteredSchema
-from quorate.node.admin.health import MAX_LAG_ENTRIES
+from quorate.net.wire.admin import (
+    BackupStatus,
+    Condition,
+    GroupStatus,
+    MemberStatus,
+    NodeStatus,
+    QuotaStatus,
+    RegisteredSchema,
+    Severity,
+)
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
+from quorate.node.monitoring.conditions import (
+    DISK_HUNG,
+    ISOLATED,
+    LEADER_UNREACHABLE,
+    NO_LEADER,
+    NOT_MEMBER,
+    PEER_UNREACHABLE,
+    QUOTA_REACHED,
+    report_resync,
+)
 from quorate.services.registry import SERVICES
 
 STATUS_TIMEOUT_S = 2.0
@@ -40,6 +60,9 @@ MAX_DISCOVERY_ROUNDS = 3
 """The maximum number of rounds of querying newly discovered members. One is enough unless the membership is
 changing.
 """
+
+_ONE_SIDED_CODES = frozenset(each.code for each in (NO_LEADER, LEADER_UNREACHABLE, PEER_UNREACHABLE, ISOLATED))
+"""The conditions whose cause a single node cannot see. The CLI reports what it learns by comparing the nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,19 +166,41 @@ class ClusterView:
         """The pairs of nodes of which at least one reports that it is not connected to the other."""
         return {frozenset((s.node, m.node)) for s in self.statuses() for m in s.members if not m.connected}
 
+    @cached_property
+    def conditions(self) -> list[Condition]:
+        """The distinct conditions that need attention, with the critical ones first."""
+        if not self.statuses():
+            return []
+        found = [condition for status in self.statuses() for condition in status.conditions]
+        found += [report_resync(member.node) for member in self.newest_status().members if member.resyncing]
+        found = [each for each in found if each.severity is not Severity.INFO and each.code not in _ONE_SIDED_CODES]
+        found.sort(key=lambda condition: condition.severity is not Severity.CRITICAL)
+        return [self._explain(condition) for condition in dict.fromkeys(found)]
+
+    def _explain(self, condition: Condition) -> Condition:
+        """Add the details that only a comparison of the nodes shows."""
+        if condition.code != QUOTA_REACHED.code:
+            return condition
+        usage = self.explain_quota(condition.subject, self.fullest_quotas()[condition.subject])
+        return replace(condition, message=f"{condition.message}; {usage}")
+
+    def critical_conditions(self) -> list[Condition]:
+        return [condition for condition in self.conditions if condition.severity is Severity.CRITICAL]
+
     def absence_warnings(self, exclude: Collection[int] = ()) -> list[str]:
-        """Return a message for each node, except those in `exclude`, that is silent, failed, or not a member yet."""
-        nodes = [node for node in self.nodes if node.node not in exclude]
-        statuses = [node.response.status for node in nodes if node.response is not None]
-        return [
-            *(f"node {node.node} is not responding: {node.error}" for node in nodes if node.response is None),
-            *(f"node {status.node} has failed: {status.failure}" for status in statuses if status.failure),
-            *(
-                f"node {status.node} is {status.state}: {status.waiting_for or 'waiting for the other nodes'}"
-                for status in statuses
-                if status.state != "member"
-            ),
-        ]
+        """Return a message for each node, except those in `exclude`, whose status this command could not get."""
+        absent = [node for node in self.nodes if node.response is None and node.node not in exclude]
+        return [f"node {node.node} is not responding: {node.error}" for node in absent]
+
+    def link_warnings(self) -> list[str]:
+        """Return a message for each link between two working members that fails in at least one direction.
+
+        A link between followers carries no entries, but the next election may need it.
+        """
+        working = {status.node for status in self.statuses() if _accepts_peers(status)}
+        working |= self._running_unqueried_nodes
+        links = sorted(sorted(link) for link in self.broken_links if len(link & working) == 2)
+        return [f"the link between node {first} and node {second} is broken" for first, second in links]
 
     def lag_warnings(self) -> list[str]:
         """Return one message for each responding node that is behind the leader of one of its groups."""
@@ -170,14 +215,9 @@ class ClusterView:
             replicas = self.replicas(group_id)
             led = replicas[leadership.leader]
             for node in (status.node for status in self.statuses() if status.node in (*led.voters, *led.learners)):
-                if symptom := lag_symptom(node, replicas[node], led) if node in replicas else "has no replica yet":
+                if symptom := lag_symptom(node, led) if node in replicas else "has no replica yet":
                     messages.setdefault(node, f"{name}: node {node} {symptom}")
         return messages
-
-    def resync_warnings(self) -> list[str]:
-        """Return a message for each member that is resyncing. At least one node must have responded."""
-        resyncing = [member.node for member in self.newest_status().members if member.resyncing]
-        return [f"node {node} is resyncing: it votes again once it has caught up" for node in resyncing]
 
     def membership_change_warnings(self) -> list[str]:
         """Return a message if some group has not adopted the membership. At least one node must have responded."""
@@ -192,15 +232,13 @@ class ClusterView:
         return max(backups, key=lambda backup: backup.last_success_s, default=None)
 
     def backup_warnings(self) -> list[str]:
-        """Return a message for each node that cannot save the scheduled backups, if any are scheduled."""
+        """Return a message for each node that lacks the backup schedule of the other nodes."""
         if all(status.backup is None for status in self.statuses()):
             return []
         return [
             f"node {status.node} has no [backup] section: no backups are saved while it leads the cluster group"
-            if status.backup is None
-            else f"backups are FAILING on node {status.node}: {status.backup.problem}"
             for status in self.statuses()
-            if status.backup is None or status.backup.problem
+            if status.backup is None
         ]
 
     def dead_letter_warnings(self) -> list[str]:
@@ -218,50 +256,6 @@ class ClusterView:
         return [
             f"outbound requests are PAUSED after a restore or recovery ({pending:,} pending): "
             "unless this is a rehearsal, run `quorate task resume-outbound`"
-        ]
-
-    def rejection_warnings(self) -> list[str]:
-        """Return a message for each reason why the cluster would reject requests even though it has a leader."""
-        return [
-            *self.hung_disk_warnings(),
-            *self.full_disk_warnings(),
-            *self.failing_service_warnings(),
-            *self.unready_leader_warnings(),
-            *self.alarm_warnings(),
-        ]
-
-    def hung_disk_warnings(self) -> list[str]:
-        return [f"node {s.node} is not serving: its disk is hung" for s in self.statuses() if s.disk_hung]
-
-    def full_disk_warnings(self) -> list[str]:
-        return [f"node {s.node} is rejecting writes: its disk is full" for s in self.statuses() if s.disk_full]
-
-    def unready_leader_warnings(self) -> list[str]:
-        return [
-            f"node {leadership.leader} is the leader of {service} but is not ready for requests yet"
-            for service, leadership in self.leaders().items()
-            if leadership is not None and not leadership.ready
-        ]
-
-    def alarm_warnings(self) -> list[str]:
-        alarms = {
-            f"{group.name} is rejecting requests: a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
-            for status in self.statuses()
-            for group in status.groups
-            if group.frontend.get("raised_alarms")
-        }
-        quotas = [
-            f"{service} is rejecting writes that add data: {self.explain_quota(service, quota)}"
-            for service, quota in self.fullest_quotas().items()
-            if quota.is_reached
-        ]
-        return sorted(alarms) + quotas
-
-    def failing_service_warnings(self) -> list[str]:
-        return [
-            f"node {status.node} cannot serve {service}: {problem}"
-            for status in self.statuses()
-            for service, problem in status.failing_services().items()
         ]
 
     def fullest_quotas(self) -> dict[str, QuotaStatus]:
@@ -302,18 +296,6 @@ class ClusterView:
                         "Check the node and the network between the peer ports",
                     )
         return messages
-
-    def divergence_warnings(self) -> list[str]:
-        """Return a message for each service whose replicas hold different data."""
-        divergent: dict[str, set[int]] = {}
-        for status in self.statuses():
-            for group in status.groups:
-                if group.divergent_voters:
-                    divergent.setdefault(group.name, set()).update(group.divergent_voters)
-        return [
-            f"{service}: replicas have diverged; check the data of node {' and '.join(map(str, sorted(nodes)))}"
-            for service, nodes in divergent.items()
-        ]
 
     def paused_outbound_requests(self) -> int | None:
         """Return the number of pending outbound requests if a restore has paused them, otherwise None."""
@@ -376,10 +358,8 @@ class ClusterView:
             return []
         return [
             f"node {node} is running different code from {source}: restart it with the same file"
-            if code_hash
-            else f"node {node} has not loaded its object classes. If this persists, check its log and its /readyz"
             for node, code_hash in hashes.items()
-            if code_hash != hashes[reference]
+            if code_hash not in (0, hashes[reference])
         ]
 
     def leadership(self, group_id: int) -> Leadership | None:
@@ -398,9 +378,10 @@ class ClusterView:
         return None
 
     def is_quorum_unknown(self) -> bool:
-        """Return whether a quorum is unconfirmed only because this command could not query nodes that are running.
+        """Return whether a quorum is unconfirmed only because this command could not query nodes that may be running.
 
-        This happens behind `kubectl port-forward`, and while TLS is enabled node by node.
+        This happens on the minority side of a partition, behind `kubectl port-forward`, and while TLS is enabled node
+        by node.
         """
         return bool(self.leaders()) and not self.all_services_have_leader() and not self.groups_without_quorum()
 
@@ -409,8 +390,49 @@ class ClusterView:
         return [
             name
             for group, name in self.group_names.items()
-            if group != CLUSTER_GROUP and not self.may_have_quorum(group)
+            if group != CLUSTER_GROUP and not self.may_have_leader(group)
         ]
+
+    def may_have_leader(self, group_id: int) -> bool:
+        """Return False only if the responses show that the group has no leader, as opposed to none within reach."""
+        return self.may_have_quorum(group_id) or self._is_cut_off_from(group_id)
+
+    def _is_cut_off_from(self, group_id: int) -> bool:
+        """Return whether the responding nodes may be on the minority side of a partition.
+
+        A refused connection shows that a node is down. Silence does not, unless the cluster group's quorum agrees.
+        """
+        replicas = [replica for replica in self.replicas(group_id).values() if replica.voters]
+        silent = {node.node for node in self.nodes if node.is_unreachable}
+        if any(replica.reported_leader in self.unqueried_nodes() for replica in replicas):
+            return True
+        if not silent or self.may_have_quorum(CLUSTER_GROUP):
+            return False
+        return not replicas or any(group_quorum(replica).phase_2.is_quorum(silent) for replica in replicas)
+
+    def reported_leader(self, group_id: int) -> int | None:
+        """Return the leader that the most recent replica has heard of, whether or not a quorum confirms it."""
+        replicas = sorted(self.replicas(group_id).values(), key=lambda replica: -replica.term)
+        return next(
+            (node for each in replicas for node in (each.leader, each.reported_leader) if node is not None), None
+        )
+
+    def unreachable_leader_warnings(self, group_ids: Iterable[int] | None = None) -> list[str]:
+        """Describe the groups that may have a leader which this command cannot confirm. The default is all groups."""
+        names: dict[int | None, list[str]] = {}
+        for group in self.group_names if group_ids is None else group_ids:
+            if group in self.group_names and self.leadership(group) is None and self.may_have_leader(group):
+                names.setdefault(self.reported_leader(group), []).append(self.group_names[group])
+        messages = []
+        for leader, groups in names.items():
+            subject = f"the leader of {format_groups(groups)}"
+            if leader is None:
+                messages.append(f"{subject}, if there is one, is not reachable from here")
+            elif leader in self.unqueried_nodes():
+                messages.append(f"{subject}, node {leader}, is not reachable from here")
+            else:
+                messages.append(f"{subject} is node {leader}, but its quorum is not reachable from here")
+        return messages
 
     def shard_recovery_advice(self) -> list[str]:
         """Advise `quorate shard recover` if shards have no quorum because nodes are down or empty."""
@@ -442,17 +464,21 @@ class ClusterView:
         """Return the nodes whose status this command could not get."""
         return [view.node for view in self.nodes if view.response is None]
 
+    @cached_property
+    def _running_unqueried_nodes(self) -> set[int]:
+        """The unqueried nodes that are known to run, because they rejected the query or a peer is connected to them."""
+        connected = {member.node for status in self.statuses() for member in status.members if member.connected}
+        rejecting = {view.node for view in self.nodes if view.lacks_tls or view.is_denied}
+        return (connected | rejecting).intersection(self.unqueried_nodes())
+
     def may_have_quorum(self, group_id: int) -> bool:
         """Return whether a reported leader has a quorum, or would have one if the unqueried nodes follow it too.
 
-        An unqueried node counts only if it is known to be running: it rejected the query, or a peer is connected to it.
+        An unqueried node counts only if it is known to be running.
         """
         if self.leadership(group_id) is not None:
             return True
-        unqueried = self.unqueried_nodes()
-        connected = {member.node for status in self.statuses() for member in status.members if member.connected}
-        rejecting = {view.node for view in self.nodes if view.lacks_tls or view.is_denied}
-        running = [node for node in unqueried if node in connected or node in rejecting]
+        unqueried, running = self.unqueried_nodes(), [*self._running_unqueried_nodes]
         groups = self.replicas(group_id)
         if not groups:  # a shard that only unqueried nodes hold
             return bool(running)
@@ -529,15 +555,14 @@ def format_expiry(expiry_s: float, now_s: float) -> str:
     return f"{verb} on {datetime.fromtimestamp(expiry_s, UTC):%Y-%m-%d at %H:%M} UTC"
 
 
-def lag_symptom(node: int, replica: GroupStatus, led: GroupStatus) -> str | None:
-    """Return how a node's replica is behind the leader's, as the end of a sentence, or None if it has caught up.
+def lag_symptom(node: int, led: GroupStatus) -> str | None:
+    """Return the end of a sentence if a node's replica is behind according to the leader's, or otherwise None."""
+    return None if node == led.leader or node in led.caught_up else "has not caught up with the leader"
 
-    The nodes report their indexes at different moments, so each comparison uses the status of a single node.
-    """
-    if node != led.leader and node not in led.caught_up:
-        return "has not caught up with the leader"
-    unapplied = replica.commit_index - replica.applied_index
-    return f"has {unapplied:,} entries left to apply" if unapplied > MAX_LAG_ENTRIES else None
+
+def _accepts_peers(status: NodeStatus) -> bool:
+    """Return False if the node's own state explains why it has no connections."""
+    return not (status.has_condition(NOT_MEMBER.code) or status.has_condition(DISK_HUNG.code))
 
 
 def _partition_symptom(
@@ -548,7 +573,7 @@ def _partition_symptom(
         is_lost = view.is_unreachable and not is_connected(leader, view.node)
         return "is down or partitioned: it responds neither to this command nor to" if is_lost else None
     status = view.response.status
-    if status.state != "member" or status.disk_hung:
+    if not _accepts_peers(status):
         return None
     if frozenset((leader.node, status.node)) in broken_links:
         return "is partitioned: it has no connection to"
@@ -618,6 +643,15 @@ async def query_members(
         return NodeQueryResult(node, admin, response)
 
     return ClusterView(tuple(await asyncio.gather(*(query(*member) for member in sorted(admins.items())))))
+
+
+async def refresh_view(view: ClusterView, credentials: Credentials) -> ClusterView:
+    """Query the members again, without waiting once more for the silent ones. At least one must have responded."""
+    status = view.newest_status()
+    admins = {node.node: node.admin for node in view.nodes if not node.is_unreachable}
+    fresh = await query_members(admins, credentials, status.cluster, status.cluster_id)
+    results = {node.node: node for node in (*view.nodes, *fresh.nodes)}
+    return ClusterView(tuple(results.values()))
 
 
 async def query_cluster(endpoints: Endpoints) -> ClusterView:

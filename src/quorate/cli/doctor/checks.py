@@ -31,10 +31,11 @@ from quorate.cli.common.exposure_check import (
 from quorate.cli.common.tables import format_bytes
 from quorate.cli.doctor.survey import Survey
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
-from quorate.net.wire.admin import Diagnostics, NodeStatus
+from quorate.net.wire.admin import Condition, Diagnostics, HealthCheck, NodeStatus, Severity
 from quorate.node.config.config import StorageConfig
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
 from quorate.node.host.memory_limit import needed_memory_bytes
+from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, NOT_MEMBER
 from quorate.services.registry import SERVICES
 
 EXPIRY_FAILURE_S = 14 * 86_400
@@ -51,8 +52,6 @@ MACHINE_DEPENDENT = (
 )
 """Shared settings that differ for a good reason if the machines do. A difference is only a warning."""
 
-FREE_SPACE_ADVICE = "grow the volume or free some space, but never delete files from log/ or snapshots/"
-HUNG_DISK_ADVICE = "repair or reattach the disk (see `dmesg`), after which the node resumes; or replace the node"
 FROZEN = "accepts connections but does not respond: its process is blocked on a hung disk, or suspended"
 FROZEN_ADVICE = "run `ps -o stat PID` on its machine: in state D, repair the disk; in state T, send SIGCONT"
 
@@ -114,6 +113,11 @@ def _findings(result: Result, messages: Iterable[str], advice: str = "") -> Iter
     return (Finding(result, message, advice) for message in messages)
 
 
+def _to_finding(condition: Condition) -> Finding:
+    is_failure = condition.severity is Severity.CRITICAL or HealthCheck.QUORUM in condition.fails
+    return Finding(Result.FAIL if is_failure else Result.WARN, condition.message, condition.advice)
+
+
 def _missing_statuses(survey: Survey) -> Iterator[Finding]:
     advice = "fix the members check first"
     if not survey.view.statuses():
@@ -152,15 +156,8 @@ def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
         return
     # Causes precede their symptoms, because the summary has room for only a few findings.
     yield from _check_availability(survey)
-    yield from _findings(Result.FAIL, view.resync_warnings())
-    yield from _findings(Result.FAIL, view.full_disk_warnings(), FREE_SPACE_ADVICE)
-    yield from _findings(
-        Result.FAIL, view.failing_service_warnings(), "fix the error in the node's log, then restart it if needed"
-    )
-    yield from _findings(Result.FAIL, view.alarm_warnings())
-    yield from _findings(
-        Result.FAIL, [*view.unready_leader_warnings(), *view.divergence_warnings()], "see the troubleshooting guide"
-    )
+    yield from (_to_finding(condition) for condition in view.conditions if condition.code != NOT_MEMBER.code)
+    yield from _findings(Result.WARN, view.link_warnings(), "check the network between their peer ports, both ways")
     yield from _check_recovered_voters(view)
     yield from _findings(Result.FAIL, view.lag_warnings(), "wait, or check the node's disk, CPU and network")
     yield from _findings(
@@ -171,7 +168,7 @@ def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
         age = timedelta(seconds=int(now_s) - backup.last_success_s)
         found = f"the newest is {age} old" if backup.last_success_s else "none was found"
         backup_warnings.append(f"a backup to {backup.destination} is OVERDUE: {found}")
-    yield from _findings(Result.WARN, backup_warnings, "check the backup destination and settings")
+    yield from _findings(Result.WARN, backup_warnings, BACKUP_FAILING.advice)
     yield Finding(Result.OK, f"all members ({len(view.nodes)}) respond and have caught up")
 
 
@@ -179,7 +176,7 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
     """Yield the reasons why nodes are missing from their groups, and then the groups that have no leader."""
     view = survey.view
     frozen = [node.node for node in view.nodes if node.admin in survey.frozen]
-    hung = [status.node for status in view.statuses() if status.disk_hung]
+    hung = [condition for condition in view.conditions if condition.code == DISK_HUNG.code]
     # A voter returns to the state "joining" only if it starts with an empty data directory.
     empty = [status.node for status in view.statuses() if status.state == "joining"]
     if len(empty) == len(view.nodes):
@@ -202,10 +199,12 @@ def _check_availability(survey: Survey) -> Iterator[Finding]:
             "(see disaster-recovery.md or kubernetes.md in docs/operations)",
         )
         return
-    yield from _findings(Result.FAIL, view.hung_disk_warnings(), HUNG_DISK_ADVICE)
+    yield from map(_to_finding, hung)
     yield from (Finding(Result.FAIL, f"node {node} {FROZEN}", FROZEN_ADVICE) for node in frozen)
+    yield from _findings(Result.FAIL, view.unreachable_leader_warnings(), "run this command near the other nodes")
     yield from _findings(Result.FAIL, view.absence_warnings(frozen), "check the node's process, log and admin address")
-    if leaderless:
+    yield from (_to_finding(condition) for condition in view.conditions if condition.code == NOT_MEMBER.code)
+    if leaderless := {group: name for group, name in leaderless.items() if not view.may_have_leader(group)}:
         if silent := [node for node in view.unqueried_nodes() if node not in frozen]:
             advice = f"start or reconnect {format_nodes(silent)}"
         elif frozen or hung:
@@ -350,8 +349,8 @@ def _check_free_space(survey: Survey) -> Iterator[Finding]:
     diagnostics, all_free_bytes = _diagnostics(survey), []
     for status in survey.view.statuses():
         node, found = status.node, diagnostics.get(status.node)
-        if status.disk_full:
-            yield Finding(Result.FAIL, f"the disk of node {node} is full", FREE_SPACE_ADVICE)
+        if status.has_condition(DISK_FULL.code):
+            yield Finding(Result.FAIL, f"the disk of node {node} is full", DISK_FULL.advice)
         elif found is not None and found.free_bytes is None:
             yield Finding(Result.UNKNOWN, f"node {node} was not checked: {found.disk_error}", "check its disk")
         elif found is not None and found.free_bytes is not None:
@@ -362,7 +361,7 @@ def _check_free_space(survey: Survey) -> Iterator[Finding]:
                     Result.FAIL if found.free_bytes < needed_bytes else Result.WARN,
                     f"node {node} has {format_bytes(found.free_bytes)} free, and may need "
                     f"{format_bytes(needed_bytes)} for its next snapshot",
-                    FREE_SPACE_ADVICE,
+                    DISK_FULL.advice,
                 )
     if all_free_bytes:
         yield Finding(Result.OK, f"every node has at least {format_bytes(min(all_free_bytes))} free")

@@ -29,7 +29,7 @@ from quorate.cli.common.cluster_status import (
 )
 from quorate.cli.doctor.survey import Survey
 from quorate.consensus.api.quorums import Majority
-from quorate.net.wire.admin import GroupStatus, NodeStatus
+from quorate.net.wire.admin import GroupStatus, HealthCheck, NodeStatus
 from quorate.node.config.protocols import CLUSTER_GROUP
 
 
@@ -46,7 +46,7 @@ def reasons_not_to_stop(survey: Survey, node: int) -> list[str]:
         return [f"there is no node {node}: the cluster has {format_nodes(members)}"]
     reasons = [*view.membership_change_warnings(), *_only_copy_reasons(survey, node)]
     if view.shard_leaders() and survey.shards is None:
-        cause = survey.error or "the cluster group has no leader"
+        cause = survey.error or "the cluster group has no confirmed leader"
         reasons.append(f"it is unknown whether replicas are moving: {cause}")
     # A group must be checked even if none of its replicas has responded.
     shards = survey.shards.shards if survey.shards is not None else ()
@@ -61,10 +61,10 @@ def reasons_not_to_stop(survey: Survey, node: int) -> list[str]:
 
 def _only_copy_reasons(survey: Survey, node: int) -> Iterator[str]:
     """Yield a reason if writes to eventually consistent objects would be unavailable without the node."""
-    stats = next((status.eventual_stats() for status in survey.view.statuses() if status.node == node), None)
+    stats = next((status.eventual() for status in survey.view.statuses() if status.node == node), None)
     if stats is None:
         return
-    if count := stats["eventual_unreplicated_slots"] + stats["eventual_handoff_slots"]:
+    if count := stats.unreplicated_slots + stats.handoff_slots:
         yield (
             f"node {node} may hold the only copy of writes to eventually consistent objects in {count:,} slots: "
             "wait until another replica has them"
@@ -75,6 +75,8 @@ def _group_problem(survey: Survey, group_id: int, stopped: int) -> str | None:
     """Return why a group may be unavailable without the node `stopped`, or None if it keeps a quorum."""
     view = survey.view
     leadership = view.leadership(group_id)
+    if leadership is None and view.may_have_leader(group_id):
+        return "no ready leader with a confirmed quorum, because the leader or its quorum is not reachable from here"
     if leadership is None or not leadership.ready:
         return "no ready leader with a confirmed quorum; start or reconnect the missing voters, or try again"
     leader, led = leadership.leader, view.replicas(group_id)[leadership.leader]
@@ -120,6 +122,9 @@ def _replica_fault(survey: Survey, node: int, leader: int, led: GroupStatus) -> 
     status = next((status for status in view.statuses() if status.node == node), None)
     if status is None:
         return "is not responding"
+    for condition in status.failing(HealthCheck.QUORUM):
+        if condition.subject in ("", led.service, led.name):
+            return condition.message.removeprefix(f"node {node} ")
     if fault := _node_fault(survey, status):
         return fault
     replicas = view.replicas(led.group)
@@ -130,25 +135,14 @@ def _replica_fault(survey: Survey, node: int, leader: int, led: GroupStatus) -> 
         return "does not follow the leader"
     if any(node in other.divergent_voters for other in replicas.values()):
         return "has diverged from the other replicas"
-    if replica.service in status.service_problems or status.code_hash() == 0:
-        return "cannot serve its clients"
-    return lag_symptom(node, replica, led) or (None if replica.serving else "is still starting")
+    return lag_symptom(node, led)
 
 
 def _node_fault(survey: Survey, status: NodeStatus) -> str | None:
+    """Return a fault that the node's own conditions may not show."""
     report = survey.reports[status.node]
-    if status.failure is not None:
-        return f"has failed ({status.failure})"
-    if status.stopping:
-        return "is shutting down"
-    if status.state != "member":
-        return f"is {status.state}"
     if any(member.node == status.node and member.resyncing for member in survey.view.newest_status().members):
         return "is resyncing"
-    if status.disk_full:
-        return "has a full disk"
-    if status.disk_hung:
-        return "has a hung disk"
     if report.diagnostics is None:
         return f"did not report on its disk ({report.error})"
     return report.diagnostics.disk_error and f"cannot write to its disk ({report.diagnostics.disk_error})"

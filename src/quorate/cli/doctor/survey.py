@@ -15,7 +15,13 @@ from quorate.cli.common.admin_client import (
     fetch_shards,
     fetch_status,
 )
-from quorate.cli.common.cluster_status import STATUS_TIMEOUT_S, ClusterView, NodeQueryResult, query_cluster
+from quorate.cli.common.cluster_status import (
+    STATUS_TIMEOUT_S,
+    ClusterView,
+    NodeQueryResult,
+    query_cluster,
+    refresh_view,
+)
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import to_command_error
 from quorate.net.wire.admin import Diagnostics, ShardList
@@ -24,9 +30,11 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 
 REQUEST_TIMEOUT_S = 6.0
 """Longer than a node waits for its disk probe."""
+CONNECT_TIMEOUT_S = 0.5
+"""Enough for one round trip, because the kernel accepts a connection however busy the process is."""
 LAG_SAMPLES = 3
 LAG_SAMPLE_INTERVAL_S = 0.25
-"""Under load, a healthy replica is sometimes behind for a moment, so the nodes are queried again if one lags."""
+"""Under load, a healthy node is sometimes behind or silent for a moment, so the nodes are then queried again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +67,9 @@ async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> 
     try:
         view = await query_cluster(endpoints)
         for _ in range(LAG_SAMPLES - 1):
-            if view.lag_warnings():
+            if view.lag_warnings() or view.link_warnings() or any(condition.fails for condition in view.conditions):
                 await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
-                view = await query_cluster(endpoints)
+                view = await refresh_view(view, endpoints.credentials)
     except AdminRequestError as error:
         frozen = await _find_frozen(endpoints.addresses, endpoints.credentials)
         return Survey(ClusterView(()), error=to_command_error(error).message, frozen=frozen)
@@ -89,7 +97,7 @@ async def _find_frozen(addresses: Sequence[Address], credentials: Credentials) -
 
     async def is_frozen(address: Address) -> bool:
         try:
-            _, writer = await asyncio.wait_for(asyncio.open_connection(*address), STATUS_TIMEOUT_S)
+            _, writer = await asyncio.wait_for(asyncio.open_connection(*address), CONNECT_TIMEOUT_S)
             writer.close()
             await fetch_status(address, credentials, STATUS_TIMEOUT_S)
         except (AdminRequestError, OSError, UnicodeError) as error:

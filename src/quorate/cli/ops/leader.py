@@ -16,6 +16,7 @@ from quorate.cli.common.cluster_status import (
     admin_addresses,
     group_quorum,
     query_members,
+    refresh_view,
     service_of,
     shard_of,
     term_heading,
@@ -63,7 +64,7 @@ def leader() -> None:
 def list_leaders(endpoints: Endpoints, as_json: bool) -> None:
     """Show the leader of each group.
 
-    Exits with code 1 if any group has no leader.
+    Exits with code 1 if any group has no leader, or its leader is not reachable from here.
     """
     view = _query_formed_cluster(endpoints)
     if as_json:
@@ -81,6 +82,7 @@ def _group_to_dict(view: ClusterView, group: int) -> dict[str, object]:
         "group": group,
         "service": view.group_names[group],
         "leader": leadership and leadership.leader,
+        "unreachable": leadership is None and view.may_have_leader(group),
         "term": leadership and leadership.term,
         "ready": leadership is not None and leadership.ready,
         "followed_by": following,
@@ -95,7 +97,7 @@ def _format_leaders(view: ClusterView) -> str:
     for group, service in services.items():
         leadership = view.leadership(group)
         if leadership is None:
-            rows.append([service, "none", "-", "-", "-", "-"])
+            rows.append([service, "unknown" if view.may_have_leader(group) else "none", "-", "-", "-", "-"])
             continue
         admin = next(node.admin for node in view.nodes if node.node == leadership.leader)
         ready = "yes" if leadership.ready else "no"
@@ -105,7 +107,9 @@ def _format_leaders(view: ClusterView) -> str:
     leaderships = [view.leadership(group) for group in services]
     term_header = term_heading(leadership.term_label[0] for leadership in leaderships if leadership is not None)
     headers = ["service", "leader", term_header, "ready", "followed by", "admin"]
-    return render_table(headers, rows, right_aligned=frozenset({term_header}))
+    table = render_table(headers, rows, right_aligned=frozenset({term_header}))
+    warnings = view.unreachable_leader_warnings()
+    return "\n".join([table, "", *warnings]) if warnings else table
 
 
 def _followers_and_voters(view: ClusterView, group: int, leadership: Leadership) -> tuple[list[int], list[int]]:
@@ -188,9 +192,17 @@ async def _transfer_leadership(
     status = initial_view.newest_status()
     admins = {**admin_addresses(status), **{node.node: node.admin for node in initial_view.nodes}}
     deadline_s = time.monotonic() + timeout_s
+
+    async def query() -> ClusterView:
+        """Wait for the silent nodes again only if the leader may be among them."""
+        view = await refresh_view(initial_view, credentials)
+        if view.unreachable_leader_warnings([group]):
+            return await query_members(admins, credentials, status.cluster, status.cluster_id)
+        return view
+
     while True:
         # Query the nodes again, because the leader may have just changed, perhaps due to the previous group's transfer.
-        view = await query_members(admins, credentials, status.cluster, status.cluster_id)
+        view = await query()
         before = view.leadership(group)
         if before is not None:
             if before.leader == to:
@@ -205,9 +217,9 @@ async def _transfer_leadership(
             if response is not None:
                 break
         if time.monotonic() >= deadline_s:
+            [problem] = view.unreachable_leader_warnings([group]) or [f"{service} still has no leader"]
             raise CliError(
-                f"cannot transfer leadership: {service} still has no leader after {timeout_s:g} s. See `quorate "
-                "status` for details."
+                f"cannot transfer leadership: {problem} after {timeout_s:g} s. See `quorate status` for details."
             )
         await asyncio.sleep(POLL_INTERVAL_S)
     check_change_response(response, dry_run=dry_run, force=False, status_command=status_command)
@@ -215,12 +227,13 @@ async def _transfer_leadership(
         click.echo(f"{service}: node {before.leader} is the leader")
         return
     while True:
-        current_view = await query_members(admins, credentials, status.cluster, status.cluster_id)
+        current_view = await query()
         after = current_view.leadership(group)
         if after is not None and after.ready and after.leader != before.leader and to in (None, after.leader):
             break
         if time.monotonic() - requested_s >= timeout_s:
-            current_state = f"node {after.leader} is the leader" if after is not None else "there is no leader"
+            [problem] = current_view.unreachable_leader_warnings([group]) or ["there is no leader"]
+            current_state = f"node {after.leader} is the leader" if after is not None else problem
             raise CliError(
                 f"{service}: {current_state} after {timeout_s:g} s. No data was lost. Check the current leader with "
                 f"`{status_command}`."

@@ -211,7 +211,8 @@ def format_members(view: ClusterView) -> str:
         for node_status in view.statuses()
         if node_status.state != "member"
     ]
-    if view.leadership(CLUSTER_GROUP) is None:
+    notes += view.unreachable_leader_warnings([CLUSTER_GROUP])
+    if not view.may_have_leader(CLUSTER_GROUP):
         notes.append("the cluster group has no leader with a quorum, so the membership cannot be changed now")
     return "\n".join([*lines, *([""] if notes else []), *notes])
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 
@@ -37,8 +36,9 @@ from quorate.cli.common.exposure_check import (
 )
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.common.security.certificate_identity import EXPIRY_WARNING_S
-from quorate.net.wire.admin import GroupStatus
+from quorate.net.wire.admin import EventualStatus, GroupStatus, Severity
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
+from quorate.node.monitoring.conditions import DIVERGED, PEER_UNREACHABLE
 
 EPILOG = """\b
 Examples:
@@ -82,8 +82,7 @@ def status(endpoints: Endpoints, as_json: bool, show_all: bool) -> None:
     click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view, show_all=show_all))
     if (
         not view.all_services_have_leader()
-        or view.rejection_warnings()
-        or view.divergence_warnings()
+        or view.critical_conditions()
         or view.partition_warnings()
         or weaker_listener_warnings(view)
         or any(has_expired_certificate(each, time.time()) for each in view.statuses())
@@ -95,8 +94,10 @@ def status_to_dict(view: ClusterView) -> dict[str, object]:
     """Return the output of `quorate status --json`."""
     return {
         "quorum": None if view.is_quorum_unknown() else view.all_services_have_leader(),
-        "write_rejections": view.rejection_warnings(),
-        "divergences": view.divergence_warnings(),
+        "write_rejections": [each.message for each in view.critical_conditions() if each.code != DIVERGED.code],
+        "divergences": [each.message for each in view.conditions if each.code == DIVERGED.code],
+        "unreachable_leaders": view.unreachable_leader_warnings(),
+        "broken_links": view.link_warnings(),
         "outbound_paused": view.paused_outbound_requests() is not None,
         "dead_letters": view.dead_letter_count(),
         "schemas": msgspec.to_builtins(view.registered_schemas()),
@@ -175,10 +176,14 @@ def format_status(view: ClusterView, *, show_all: bool = False) -> str:
         lines += ["", eventual_table]
     if rollout := view.describe_rollout():
         lines += ["", rollout]
-    if backups := list(_describe_backups(view)):
-        lines += ["", *(_fold_warnings(backups) if is_summary else backups)]
-    if warnings := list(_collect_warnings(view)):
-        lines += ["", *(_fold_warnings(warnings) if is_summary else warnings)]
+    if backup := _describe_backup(view):
+        lines += ["", backup]
+    warnings: list[str] = []
+    for similar in _collect_warnings(view):
+        is_folded = is_summary and len(similar) > MAX_LISTED
+        warnings += [similar[0], f"  and {len(similar) - 1} similar warnings (see --all)"] if is_folded else similar
+    if warnings:
+        lines += ["", *warnings]
     return "\n".join(lines)
 
 
@@ -186,16 +191,15 @@ def _healthy_data_nodes(view: ClusterView) -> list[int]:
     """Return the data nodes that respond, serve, have caught up and have room."""
     data_nodes = {m.node for m in view.newest_status().members if m.data_node and not (m.resyncing or m.leaving)}
     divergent = (node for status in view.statuses() for group in status.groups for node in group.divergent_voters)
-    candidates = data_nodes - {*view.lagging_nodes(), *view.partitioned_nodes, *view.refusals(), *divergent}
+    candidates = data_nodes - {*view.lagging_nodes(), *view.partitioned_nodes, *divergent}
     return [
         status.node
         for status in view.statuses()
         if status.node in candidates
-        and status.state == "member"
-        and not (status.failure or status.stopping or status.disk_full or status.disk_hung or status.failing_services())
-        and not any(quota.is_reached for quota in status.quotas.values())
+        # If one node is down, all others report it as unreachable.
+        and all(each.severity is Severity.INFO or each.code == PEER_UNREACHABLE.code for each in status.conditions)
         and not has_expired_certificate(status, time.time())
-        and not (status.eventual_stats() or {}).get("eventual_divergent_slots")
+        and not (status.eventual() or EventualStatus()).divergent_slots
         and all(view.leadership(group.group) for group in status.groups if group.group != CLUSTER_GROUP)
     ]
 
@@ -210,30 +214,16 @@ def _summarize_data_nodes(view: ClusterView, nodes: Collection[int]) -> str:
     )
 
 
-def _fold_warnings(warnings: Iterable[str]) -> Iterator[str]:
-    """Yield the warnings, but only the first of many that differ in nothing but their numbers."""
-    by_pattern: dict[str, list[str]] = {}
-    for warning in warnings:
-        by_pattern.setdefault(re.sub(r"\d+", "", warning), []).append(warning)
-    for similar in by_pattern.values():
-        if len(similar) > MAX_LISTED:
-            similar[1:] = [f"  and {len(similar) - 1} similar warnings (see --all)"]
-        yield from similar
-
-
-def _describe_backups(view: ClusterView) -> Iterator[str]:
-    """Yield the age of the last scheduled backup and any failures, or nothing if no backups are scheduled."""
+def _describe_backup(view: ClusterView) -> str | None:
+    """Return the age of the last scheduled backup, or None if no backups are scheduled."""
     if (newest := view.newest_backup()) is None:
-        return
-    if newest.last_success_s:
-        saved = datetime.fromtimestamp(newest.last_success_s, UTC)
-        age_s = max(0, int(time.time()) - newest.last_success_s)
-        overdue = "; the next one is OVERDUE" if newest.is_overdue(time.time()) else ""
-        when = f"{saved:%Y-%m-%d %H:%M:%S} UTC ({timedelta(seconds=age_s)} ago)"
-        yield f"last backup: {when} in {newest.destination}{overdue}"
-    else:
-        yield f"last backup: NONE found in {newest.destination}"
-    yield from view.backup_warnings()
+        return None
+    if not newest.last_success_s:
+        return f"last backup: NONE found in {newest.destination}"
+    saved = datetime.fromtimestamp(newest.last_success_s, UTC)
+    age = timedelta(seconds=max(0, int(time.time()) - newest.last_success_s))
+    overdue = "; the next one is OVERDUE" if newest.is_overdue(time.time()) else ""
+    return f"last backup: {saved:%Y-%m-%d %H:%M:%S} UTC ({age} ago) in {newest.destination}{overdue}"
 
 
 def _format_eventual_table(view: ClusterView, omitted: Collection[int]) -> str:
@@ -242,15 +232,15 @@ def _format_eventual_table(view: ClusterView, omitted: Collection[int]) -> str:
     rows = [
         [
             str(status.node),
-            f"{stats['eventual_objects']:,}",
-            format_bytes(stats["eventual_bytes"]),
-            f"{stats['eventual_lag_ms'] / 1000:,.1f} s",
-            f"{stats['eventual_divergent_slots']:,}",
-            f"{stats['eventual_handoff_slots']:,}",
-            f"{stats['eventual_repaired_objects'] + stats['eventual_read_repairs']:,}",
+            f"{stats.objects:,}",
+            format_bytes(stats.size_bytes),
+            f"{stats.lag_ms / 1000:,.1f} s",
+            f"{stats.divergent_slots:,}",
+            f"{stats.handoff_slots:,}",
+            f"{stats.repairs:,}",
         ]
         for status in view.statuses()
-        if status.node not in omitted and (stats := status.eventual_stats()) is not None
+        if status.node not in omitted and (stats := status.eventual()) is not None
     ]
     return render_table(headers, rows, right_aligned=frozenset(headers[1:])) if rows else ""
 
@@ -291,32 +281,37 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     return f"cluster {cluster} ({nodes}, {protocol}): {'; '.join(parts)}"
 
 
-def _collect_warnings(view: ClusterView) -> Iterator[str]:
-    """Yield the warnings to print below the table."""
-    yield from view.absence_warnings()
-    for status in view.statuses():
+def _collect_warnings(view: ClusterView) -> Iterator[list[str]]:
+    """Yield the warnings to print below the table, in one list for each kind."""
+    statuses, now_s = view.statuses(), time.time()
+    yield view.absence_warnings()
+    yield view.unreachable_leader_warnings()
+    for code in dict.fromkeys(condition.code for condition in view.conditions):
+        yield [condition.message for condition in view.conditions if condition.code == code]
+    certificates, cas = [], []
+    for status in statuses:
         expiry_s = min(status.certificate_expiry_s.values(), default=math.inf)
-        if expiry_s < time.time() + EXPIRY_WARNING_S:
-            yield f"the certificate of node {status.node} {format_expiry(expiry_s, time.time())}: renew it"
+        if expiry_s < now_s + EXPIRY_WARNING_S:
+            certificates.append(f"the certificate of node {status.node} {format_expiry(expiry_s, now_s)}: renew it")
         ca_s = min(chain(*status.issuer_expiries_s.values(), *status.ca_expiries_s.values()), default=math.inf)
-        if ca_s < time.time() + EXPIRY_WARNING_S:
-            yield f"a CA of node {status.node} {format_expiry(ca_s, time.time())}: rotate it, or stop trusting it"
-    yield from reload_warnings(view.statuses())
-    yield from weaker_listener_warnings(view)
-    yield from extra_ca_warnings(view.statuses())
-    yield from crl_warnings(view.statuses())
-    yield from outdated_crl_warnings(view.statuses(), time.time())
-    yield from view.partition_warnings()
-    yield from view.rejection_warnings()
-    yield from view.divergence_warnings()
-    yield from view.code_mismatch_warnings()
-    yield from view.dead_letter_warnings()
-    yield from view.outbound_warnings()
-    if view.all_services_have_leader() and not view.may_have_quorum(CLUSTER_GROUP):
-        yield "the cluster group has no leader with a quorum, so the membership cannot be changed now"
-    yield from view.shard_recovery_advice()
-    yield from view.resync_warnings()
-    yield from view.membership_change_warnings()
+        if ca_s < now_s + EXPIRY_WARNING_S:
+            cas.append(f"a CA of node {status.node} {format_expiry(ca_s, now_s)}: rotate it, or stop trusting it")
+    yield from (certificates, cas)
+    yield reload_warnings(statuses)
+    yield weaker_listener_warnings(view)
+    yield extra_ca_warnings(statuses)
+    yield crl_warnings(statuses)
+    yield outdated_crl_warnings(statuses, now_s)
+    yield view.partition_warnings()
+    yield view.link_warnings()
+    yield view.code_mismatch_warnings()
+    yield view.backup_warnings()
+    yield view.dead_letter_warnings()
+    yield view.outbound_warnings()
+    if view.all_services_have_leader() and not view.may_have_leader(CLUSTER_GROUP):
+        yield ["the cluster group has no leader with a quorum, so the membership cannot be changed now"]
+    yield view.shard_recovery_advice()
+    yield view.membership_change_warnings()
 
 
 def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int], sharded: list[str]) -> list[list[str]]:

@@ -7,6 +7,7 @@ previous release during a rolling upgrade. This module imports no other part of 
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -16,6 +17,46 @@ MAX_SCHEMA_CHECK_BYTES: Final = 4 << 20
 """The largest body of `POST /schemas/check`. A schema repeats a class for each method that takes or returns it, so 40
 methods with a nested argument and result already need about 200 KiB.
 """
+
+
+class Severity(enum.StrEnum):
+    """How urgent a condition is. The alerts use the same words."""
+
+    INFO = "info"
+    """The state may be intended."""
+    WARNING = "warning"
+    """The node is degraded, or in a transition that should end without help."""
+    CRITICAL = "critical"
+    """Requests fail, or data is at risk."""
+
+
+class HealthCheck(enum.StrEnum):
+    """A question about a node, to which a condition can make the answer no."""
+
+    LIVE = "livez"
+    READY = "readyz"
+    READY_EVENTUAL = "readyz/eventual"
+    HEALTH = "health"
+    SERVICE = "service"
+    """Whether the node can execute the requests of the condition's subject at all."""
+    QUORUM = "quorum"
+    """Whether the node's replicas of the condition's subject can be relied on while another node stops."""
+
+
+class Condition(msgspec.Struct, frozen=True):
+    """One problem that a node reports about itself (see docs/reference/conditions.md).
+
+    It states its own consequences, so that a reader can handle a code that it does not know.
+    """
+
+    code: str
+    severity: Severity
+    subject: str
+    """The name of a service or a group, or empty for the whole node."""
+    message: str
+    advice: str = ""
+    fails: tuple[str, ...] = ()
+    """The values of the `HealthCheck`s that fail because of this condition."""
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -200,6 +241,10 @@ class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
     ready: bool
     serving: bool = True
     """Whether the node is serving clients."""
+    has_applied_read_index: bool = True
+    """Whether the replica has caught up, by applying a read index that it obtained since it started."""
+    reported_leader: int | None = None
+    """If `leader` is None, the leader according to a connected peer."""
     asleep: bool = False
     """Whether the group is idle and sends no heartbeats of its own."""
     protocol_state: Mapping[str, int | str] = {}
@@ -270,6 +315,20 @@ class SchemaCheck(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
 
 
+class EventualStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of one node's eventually consistent objects."""
+
+    objects: int = 0
+    size_bytes: int = 0
+    lag_ms: int = 0
+    """The age of the node's oldest write that some replica has not confirmed."""
+    divergent_slots: int = 0
+    handoff_slots: int = 0
+    unreplicated_slots: int = 0
+    """The slots with writes that no other replica is known to have."""
+    repairs: int = 0
+
+
 class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One node's router of a service that can be sharded."""
 
@@ -285,11 +344,8 @@ class RouterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The number of slots that a reshard has yet to move."""
     frontend: Mapping[str, Any]
     schemas: SchemaStatus = SchemaStatus()
-
-    def describe_refusal(self) -> str | None:
-        """Return why the node must not run its object code, or None if the code was not refused."""
-        refusal = self.schemas.refusal
-        return None if refusal is None else f"its code is refused as incompatible with the stored data:\n{refusal}"
+    eventual: EventualStatus | None = None
+    """None if the node has neither eventually consistent classes nor such data."""
 
 
 class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -372,6 +428,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     groups: tuple[GroupStatus, ...]
     """The service groups, followed by the cluster group. Empty while the node is forming or joining."""
     routers: tuple[RouterStatus, ...] = ()
+    conditions: tuple[Condition, ...] = ()
+    """The node's problems, which it derives from the other fields. Readers should not interpret those again."""
+    loading_services: tuple[str, ...] = ()
+    """The enabled services whose replica this node has yet to start."""
     service_problems: Mapping[str, str] = {}
     """The reason for each enabled service that the node cannot serve."""
     quotas: Mapping[str, QuotaStatus] = {}
@@ -412,16 +472,16 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Return the names of the groups' services and of those that the node only routes."""
         return [*dict.fromkeys(part.service for parts in (self.groups, self.routers) for part in parts)]
 
-    def failing_services(self) -> dict[str, str]:
-        """Return the reason for each service whose requests this node cannot execute."""
-        reason = "its worker processes cannot start or load the object code"
-        failing = {router.service: reason for router in self.routers if router.frontend.get("workers_failing")}
-        refused = {router.service: refusal for router in self.routers if (refusal := router.describe_refusal())}
-        return {**failing, **refused, **self.service_problems}
+    def failing(self, check: HealthCheck) -> list[Condition]:
+        """Return the conditions because of which a check fails. It passes if there are none."""
+        return [condition for condition in self.conditions if check in condition.fails]
 
-    def eventual_stats(self) -> Mapping[str, int] | None:
-        """Return the router's statistics if the node has eventually consistent classes or data, otherwise None."""
-        return next((router.frontend for router in self.routers if "eventual_objects" in router.frontend), None)
+    def has_condition(self, code: str) -> bool:
+        return any(condition.code == code for condition in self.conditions)
+
+    def eventual(self) -> EventualStatus | None:
+        """Return the state of the eventually consistent objects, or None if the node has no such classes or data."""
+        return next((router.eventual for router in self.routers if router.eventual is not None), None)
 
     def code_hash(self) -> int | None:
         """Return the hash of the node's object classes, 0 if they are not loaded, or None if it serves no objects."""

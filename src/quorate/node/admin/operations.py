@@ -169,7 +169,7 @@ class AdminOperations:
         if not node.members.version:
             # After a restart, the store stays empty until a leader has confirmed the log.
             raise MembershipUnavailableError(
-                "the cluster group has no leader with a quorum: check `quorate status`, and try again"
+                "the cluster group has no leader with a quorum that this node reaches: see `quorate status`"
             )
         risk = WriteLossRisk()
         if isinstance(change, Remove):

@@ -168,7 +168,7 @@ class ServiceOperations:
         deadline_s = loop.time() + SETTLE_TIMEOUT_S
         while not await wait_until_caught_up(cluster_group):
             if loop.time() >= deadline_s:
-                raise _RejectedError("the cluster group has no leader with a quorum")
+                raise _RejectedError("the cluster group has no leader with a quorum that this node reaches")
             await asyncio.sleep(0.05)
         while not all(map(self._is_connected, node.members.core_members)) and loop.time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)

@@ -45,6 +45,8 @@ class PeerTracker:
         self._quotas = quotas
         self._applied_indexes: dict[NodeId, dict[int, int]] = {}
         """The last reported applied index of each connected peer, by group ID."""
+        self._leaders: dict[NodeId, dict[int, NodeId | None]] = {}
+        """The last reported leaders of each connected peer, by group ID."""
         self.newest_membership_version = 0
         """The newest membership version that any peer has reported."""
         self._next_report_ms = 0
@@ -145,6 +147,7 @@ class PeerTracker:
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
         """Process a peer's periodic report: its applied indexes, membership version, format, checksums and quotas."""
         self._applied_indexes.setdefault(peer, {}).update(report.applied)
+        self._leaders.setdefault(peer, {}).update(report.leaders)
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
         if report.quotas is not None:
             self._quotas.on_report(peer, report.quotas)
@@ -171,6 +174,14 @@ class PeerTracker:
         """See `GroupHost.reported_index`."""
         return self._applied_indexes.get(peer, {}).get(group_id, 0)
 
+    def reported_leader(self, group: ReplicatedGroup) -> NodeId | None:
+        """Return another node that leads the group according to a connected peer, or None."""
+        for peer in self.connected_nodes():
+            leader = self._leaders.get(peer, {}).get(group.group_id)
+            if leader not in (None, self._admission.node) and group.has_replica_on(peer):
+                return leader
+        return None
+
     def send_applied_indexes(self, to: NodeId) -> None:
         """See `GroupHost.send_applied_indexes`."""
         self._host.send(
@@ -181,6 +192,7 @@ class PeerTracker:
 
     def on_peer_lost(self, peer: NodeId) -> None:
         self._applied_indexes.pop(peer, None)
+        self._leaders.pop(peer, None)
         for group in self._groups.values():
             group.corruption_checker.on_peer_lost(peer)
 
@@ -197,7 +209,10 @@ class PeerTracker:
             membership_version = self._admission.membership_version
             self._quotas.update(self._links.links, self.connected_nodes())
             applied, quotas = _applied_indexes(self._awake_groups), self._quotas.report()
-            message = AppliedIndexes(applied, requests, checksums, membership_version, self._host.format(), quotas)
+            leaders = {group_id: group.leadership.leader for group_id, group in self._awake_groups.items()}
+            message = AppliedIndexes(
+                applied, requests, checksums, membership_version, self._host.format(), quotas, leaders
+            )
             # A new connection or membership wakes the cluster group.
             concerns_all = CLUSTER_GROUP in applied or message.format != self._reported_format
             self._reported_format = message.format

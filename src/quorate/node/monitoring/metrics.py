@@ -20,7 +20,18 @@ from quorate.common.runtime.memory import MemoryBudget
 from quorate.common.runtime.scheduler import Priority, Scheduler
 from quorate.consensus.api.replica import Leadership, NodeId, Role
 from quorate.net.server.request_metrics import RequestMetrics
-from quorate.net.wire.admin import BackupStatus, GroupStatus, MemberStatus, NodeStatus, QuotaStatus, RouterStatus
+from quorate.net.wire.admin import (
+    BackupStatus,
+    GroupStatus,
+    HealthCheck,
+    MemberStatus,
+    NodeStatus,
+    QuotaStatus,
+    RouterStatus,
+)
+from quorate.node.monitoring.conditions import DISK_FULL, DISK_HUNG
+from quorate.services.monitoring import MetricSpec
+from quorate.services.registry import SERVICES
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -110,8 +121,6 @@ _NODE_GAUGES: Final = MappingProxyType(
         "uptime_s": ("uptime_seconds", "Time since the node started."),
         "wal_bytes": ("wal_size_bytes", "Total size of the WAL segment files."),
         "wal_segments": ("wal_segments", "Number of WAL segment files."),
-        "disk_full": ("disk_full", "1 while the disk has no space for the WAL and writes are rejected."),
-        "disk_hung": ("disk_hung", "1 while an fsync does not return, and the node is disconnected from its peers."),
         "wal_fsync_in_thread": (
             "wal_fsync_in_thread",
             "1 while WAL fsyncs run in a thread because the disk is slow on average.",
@@ -154,94 +163,23 @@ _BACKUP_GAUGES: Final = MappingProxyType(
         "is_failing": ("backup_failing", "1 if this node's last attempt to list, save or delete backups failed."),
     }
 )
-# Statistics that all stores and frontends share. The others are exported as `quorate_service_value`.
-_SUMMARY_GAUGES: Final = MappingProxyType(
+_SERVICE_METRICS: Final = (
+    MetricSpec("connections", "connections", "Client connections to this node."),
+    MetricSpec("in_flight", "requests_in_flight", "Client requests on this node that are waiting for a response."),
+    MetricSpec("sessions", "sessions", "Client sessions in the whole cluster."),
+    MetricSpec("watches", "watches", "Watches registered by this node's clients."),
+    MetricSpec("requests", "requests", "Client requests received by this node.", is_counter=True),
+    MetricSpec("events", "watch_events", "Watch events sent to this node's clients.", is_counter=True),
+    *(metric for spec in SERVICES.values() for metric in spec.monitoring.metrics),
+)
+"""The statistics that several services share, and those that each one declares."""
+_CONDITION_GAUGES: Final = MappingProxyType(
     {
-        "client_agents": ("client_agents", "Consul client agents in the whole cluster, including failed ones."),
-        "connections": ("connections", "Client connections to this node."),
-        "dead_letters": ("dead_letters", "Tasks that failed permanently and were not retried or cancelled."),
-        "failed_client_agents": (
-            "failed_client_agents",
-            "Consul client agents in the whole cluster that have stopped sending heartbeats without leaving.",
-        ),
-        "in_flight": ("requests_in_flight", "Client requests on this node that are waiting for a response."),
-        "oldest_prepared_deadline_s": (
-            "prepared_deadline_timestamp_seconds",
-            "Earliest deadline of the shard's prepared transactions in Unix time, or 0 if there are none.",
-        ),
-        "sessions": ("sessions", "Client sessions in the whole cluster."),
-        "watches": ("watches", "Watches registered by this node's clients."),
+        DISK_FULL.code: "1 while the disk has no space for the WAL and writes are rejected.",
+        DISK_HUNG.code: "1 while an fsync does not return, and the node is disconnected from its peers.",
     }
 )
-_SUMMARY_COUNTERS: Final = MappingProxyType(
-    {
-        "failed_tasks": ("failed_tasks", "Tasks that failed permanently while this node was the leader."),
-        "requests": ("requests", "Client requests received by this node."),
-        "events": ("watch_events", "Watch events sent to this node's clients."),
-        "soft_quota_violations": (
-            "subtree_quota_warnings",
-            "ZooKeeper writes, from any node, that exceeded the soft limit of a subtree quota.",
-        ),
-        "hard_quota_violations": (
-            "subtree_quota_rejections",
-            "ZooKeeper writes, from any node, that the hard limit of a subtree quota rejected.",
-        ),
-    }
-)
-# Statistics that have their own metrics in a shard. Any other group exports them as `quorate_service_value`.
-_SHARD_GAUGES: Final = MappingProxyType(
-    {
-        "slots": ("shard_slots", "Slots that the shard owns."),
-        "objects": ("shard_objects", "Objects in the shard."),
-        "size_bytes": ("shard_size_bytes", "Size of the shard's data."),
-        "prepared": ("shard_prepared_transactions", "Cross-shard transactions that hold locks in the shard."),
-    }
-)
-_SHARD_COUNTERS: Final = MappingProxyType(
-    {
-        "calls": ("shard_calls", "Calls that this node executed for the shard."),
-        "cross_shard_transactions": (
-            "shard_cross_shard_transactions",
-            "Cross-shard transactions that this node committed as their coordinator.",
-        ),
-        "recovered_transactions": (
-            "shard_recovered_transactions",
-            "Prepared transactions whose outcome this node had to request from their primary shard.",
-        ),
-        "moved_slots": ("shard_moved_slots", "Slots that this node moved out of the shard."),
-    }
-)
-# A router's statistics of eventually consistent objects. They cover all shards of the node.
-_EVENTUAL_GAUGES: Final = MappingProxyType(
-    {
-        "eventual_objects": ("eventual_objects", "Eventually consistent objects on this node."),
-        "eventual_bytes": ("eventual_size_bytes", "Size of the eventually consistent objects on this node."),
-        "eventual_lag_ms": (
-            "eventual_replication_lag_seconds",
-            "Age of this node's oldest eventually consistent write that some replica has not confirmed, or 0.",
-        ),
-        "eventual_divergent_slots": (
-            "eventual_divergent_slots",
-            "Slots in which this node and another replica are known or presumed to differ, beyond replication delay.",
-        ),
-        "eventual_catch_up_slots": (
-            "eventual_catch_up_slots",
-            "Slots for which this node does not count toward quorums yet, because their replicas have changed.",
-        ),
-        "eventual_handoff_slots": (
-            "eventual_handoff_slots",
-            "Slots that this node no longer replicates, and keeps until their current replicas have its data.",
-        ),
-    }
-)
-_EVENTUAL_COUNTERS: Final = MappingProxyType(
-    {
-        "eventual_writes": ("eventual_writes", "Writes to eventually consistent objects that this node executed."),
-        "eventual_repaired_objects": ("eventual_repaired_objects", "Objects that anti-entropy repaired on this node."),
-        "eventual_read_repairs": ("eventual_read_repairs", "Repairs of stale replicas that this node's requests made."),
-        "eventual_sync_bytes": ("eventual_anti_entropy_sent_bytes", "Bytes that this node sent for anti-entropy."),
-    }
-)
+"""The conditions that also have a gauge of their own, which is 0 in their absence."""
 
 
 class PrometheusExporter:
@@ -284,6 +222,7 @@ def _create_collector(
         def collect(self) -> Iterator[Metric]:
             document = status()
             yield from _node_metrics(document)
+            yield from _condition_metrics(document)
             yield from _backup_metrics(document.backup)
             yield from _quota_metrics(document.quotas)
             # The series are labeled by service and shard, so of groups with the same name only the oldest is exported.
@@ -291,10 +230,8 @@ def _create_collector(
             for group in document.groups:
                 oldest.setdefault(group.name, group)
             yield from _group_metrics([*oldest.values()])
-            routers = [router for router in document.routers if router.map_version]
-            yield from _service_metrics([*oldest.values()], routers)
-            yield from _slot_map_metrics(routers)
-            yield from _eventual_metrics(document.routers)
+            yield from _service_metrics([*oldest.values()], document.routers)
+            yield from _slot_map_metrics([router for router in document.routers if router.map_version])
             yield from _counter_metrics(metrics)
             yield from _latency_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
@@ -353,15 +290,6 @@ def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
     if status.cluster_id:
         cluster.add_metric([status.cluster_id, str(status.recovered).lower()], 1)
     yield cluster
-    failing = GaugeMetricFamily(
-        "quorate_service_failing",
-        "1 if the node cannot serve the service, because its listener or its worker processes cannot start.",
-        labels=["service"],
-    )
-    problems = status.failing_services()
-    for service in dict.fromkeys([*status.services(), *problems]):
-        failing.add_metric([service], float(service in problems))
-    yield failing
     for key, (name, help_text) in _NODE_GAUGES.items():
         yield GaugeMetricFamily(f"quorate_{name}", help_text, float(getattr(status, key)))
     longest_s = status.event_loop_max_stall_ms / 1000
@@ -390,6 +318,29 @@ def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
         "Groups that have not adopted the latest membership change yet.",
         len(membership.pending_groups),
     )
+
+
+def _condition_metrics(status: NodeStatus) -> Iterator[Metric]:
+    from prometheus_client.metrics_core import GaugeMetricFamily
+
+    conditions = GaugeMetricFamily(
+        "quorate_condition", "1 for each condition that the node reports now.", labels=["code", "severity", "subject"]
+    )
+    for labels in dict.fromkeys((each.code, each.severity.value, each.subject) for each in status.conditions):
+        conditions.add_metric(labels, 1)
+    yield conditions
+    yield GaugeMetricFamily("quorate_ready", "1 if the node passes /readyz.", not status.failing(HealthCheck.READY))
+    for code, help_text in _CONDITION_GAUGES.items():
+        yield GaugeMetricFamily(f"quorate_{code}", help_text, status.has_condition(code))
+    failing = GaugeMetricFamily(
+        "quorate_service_failing",
+        "1 if the node cannot serve the service, because its listener or its worker processes cannot start.",
+        labels=["service"],
+    )
+    services = [condition.subject for condition in status.failing(HealthCheck.SERVICE)]
+    for service in dict.fromkeys([*status.services(), *services]):
+        failing.add_metric([service], service in services)
+    yield failing
 
 
 def _backup_metrics(backup: BackupStatus | None) -> Iterator[Metric]:
@@ -482,9 +433,7 @@ def _group_metrics(groups: Sequence[GroupStatus]) -> Iterator[Metric]:
 
 
 def _statistic_families(
-    gauges: Mapping[str, tuple[str, str]],
-    counters: Mapping[str, tuple[str, str]],
-    labels: Sequence[str] = _GROUP_LABELS,
+    gauges: Mapping[str, tuple[str, str]], counters: Mapping[str, tuple[str, str]], labels: Sequence[str]
 ) -> dict[str, CounterMetricFamily | GaugeMetricFamily]:
     """Return an empty metric family for each statistic, by its key in the status."""
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
@@ -498,35 +447,29 @@ def _statistic_families(
 
 
 def _service_metrics(groups: Sequence[GroupStatus], routers: Sequence[RouterStatus]) -> Iterator[Metric]:
-    from prometheus_client.metrics_core import GaugeMetricFamily
+    from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
-    common_families = _statistic_families(_SUMMARY_GAUGES, _SUMMARY_COUNTERS)
-    shard_families = common_families | _statistic_families(_SHARD_GAUGES, _SHARD_COUNTERS)
+    # Each source has its label values, its part and a copy of its statistics, from which the declared ones are removed.
+    sources = [(_label_values(group.name), "store", {**group.store}) for group in groups]
+    sources += [(_label_values(group.name), "frontend", {**group.frontend}) for group in groups]
+    # The only group of an unsharded service already includes its router's statistics.
+    sources += [([router.service], "frontend", {**router.frontend}) for router in routers if router.map_version]
+    for metric in _SERVICE_METRICS:
+        family_type = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
+        family = family_type(f"quorate_{metric.name}", metric.help_text, labels=_GROUP_LABELS)
+        for labels, _, statistics in sources:
+            if metric.key in statistics and (len(labels) == len(_GROUP_LABELS) or not metric.is_per_shard):
+                family.add_metric(labels, statistics.pop(metric.key) / (1000 if metric.key.endswith("_ms") else 1))
+        yield family
     service_values = GaugeMetricFamily(
         "quorate_service_value",
         "Service-specific statistics about the replicated data (store) and this node's clients (frontend).",
         labels=["part", "name", *_GROUP_LABELS],
     )
-    sources = [(group.name, {"store": group.store, "frontend": group.frontend}) for group in groups]
-    sources += [(router.service, {"frontend": router.frontend}) for router in routers]
-    for name, parts in sources:
-        values = _label_values(name)
-        families = shard_families if len(values) == len(_GROUP_LABELS) else common_families
-        for part, statistics in parts.items():
-            for key, value in statistics.items():
-                if key in families:
-                    families[key].add_metric(values, float(value))
-                elif key not in _EVENTUAL_GAUGES and key not in _EVENTUAL_COUNTERS:
-                    service_values.add_metric([part, key, *values], float(value))
-    yield from (*shard_families.values(), service_values)
-
-
-def _eventual_metrics(routers: Sequence[RouterStatus]) -> Iterator[Metric]:
-    for key, family in _statistic_families(_EVENTUAL_GAUGES, _EVENTUAL_COUNTERS).items():
-        for router in routers:
-            if (value := router.frontend.get(key)) is not None:
-                family.add_metric([router.service], value / 1000 if key.endswith("_ms") else value)
-        yield family
+    for labels, part, statistics in sources:
+        for key, value in statistics.items():
+            service_values.add_metric([part, key, *labels], float(value))
+    yield service_values
 
 
 def _slot_map_metrics(routers: Sequence[RouterStatus]) -> Iterator[Metric]:

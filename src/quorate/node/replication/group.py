@@ -209,6 +209,8 @@ class ReplicatedGroup:
         self._frontend: Frontend | None = None
         self.opened = asyncio.Event()
         """Set once the frontend serves clients."""
+        self._has_applied_read_index = False
+        """Whether the replica has caught up since it started. The frontend opens earlier if there is no leader."""
         self._next_read_id = 1
         self._queued_reads: list[Callable[[bool], None]] = []
         self._in_flight_reads: dict[int, list[Callable[[bool], None]]] = {}
@@ -330,6 +332,7 @@ class ReplicatedGroup:
             term_label=self.protocol.describe_term(status.term),
             ready=status.ready and self.opened.is_set(),
             serving=self.opened.is_set(),
+            has_applied_read_index=self._has_applied_read_index,
             asleep=self.is_asleep,
             protocol_state=status.protocol_state,
             voters=tuple(status.voters),
@@ -527,6 +530,7 @@ class ReplicatedGroup:
     def tick(self, now_ms: int) -> None:
         self.proposals.tick(now_ms)
         self.frontend.tick(now_ms)
+        self._request_first_read_index()
 
     def is_installing(self) -> bool:
         """Return whether a snapshot from a peer is about to replace the store."""
@@ -569,6 +573,14 @@ class ReplicatedGroup:
                 self._fail_reads_beyond(self.replica.status().commit_index)
         self._host.on_leadership_change(self.name, previous, leadership)
         self.frontend.on_leadership_change(leadership)
+        self._request_first_read_index()
+
+    def _request_first_read_index(self) -> None:
+        """Keep one read index pending until the replica has caught up. No client reads from a node that is unready."""
+        if self._has_applied_read_index or self.leadership.leader is None:
+            return
+        if not (self._queued_reads or self._in_flight_reads or self._confirmed_reads):
+            self.read_index(lambda is_confirmed: None)
 
     def _continue_entry(self, deadline_s: float) -> bool:
         """Continue applying the current entry, if any. Return False if part of it is left for a later iteration."""
@@ -656,6 +668,7 @@ class ReplicatedGroup:
         ready = [item for item in self._confirmed_reads if item[0] <= self.applied_index]
         if not ready:
             return
+        self._has_applied_read_index = True
         self._confirmed_reads = [item for item in self._confirmed_reads if item[0] > self.applied_index]
         for _, callbacks in ready:
             for callback in callbacks:

@@ -155,6 +155,8 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="AppliedIndexes"
     """The format that the sender writes. The other members adopt it."""
     quotas: Mapping[str, QuotaReport] | None = None
     """The quota of each service that the sender replicates. Only the periodic report has them."""
+    leaders: Mapping[int, int | None] = {}
+    """In the periodic report, the leader that the sender knows for each group in `applied`."""
 
 
 class BootstrapPeers(Message, frozen=True, array_like=True, tag="BootstrapPeers", gc=False):

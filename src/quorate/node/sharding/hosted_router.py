@@ -189,18 +189,18 @@ class HostedRouter:
             remaining_slots=remaining_slot_count(self._shard_map),
             frontend=self.router.stats(),
             schemas=self.router.describe_schemas(),
+            eventual=self.router.describe_eventual(),
         )
 
     def eventual_report(self) -> EventualReport | None:
         """Return the state of eventual replication, or None if the router has no such classes or data."""
-        stats = self.router.stats()
-        if "eventual_objects" not in stats:
+        if (eventual := self.router.describe_eventual()) is None:
             return None
         shards = self._shard_map.groups if self._shard_map.version else ()
         return EventualReport(
-            stats["eventual_lag_ms"],
-            stats["eventual_divergent_slots"],
-            stats["eventual_handoff_slots"],
+            eventual.lag_ms,
+            eventual.divergent_slots,
+            eventual.handoff_slots,
             sum(self.node_id in self.replicas(shard) for shard in shards),
         )
 

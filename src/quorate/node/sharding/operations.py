@@ -146,7 +146,7 @@ class ShardOperations:
             raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "this node is not a member of a cluster yet")
         await _wait_until_started(frontend)
         if not await _catch_up(frontend):
-            message = "the cluster group has no leader with a quorum: check `quorate status`, and try again"
+            message = "the cluster group has no leader with a quorum that this node reaches: see `quorate status`"
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
         return frontend
 

@@ -17,7 +17,7 @@ The server around it is local to each node:
 - `auth` checks passwords and tokens to identify the caller.
 - `gateway` serves the same API as JSON over HTTP, along with health checks and metrics.
 - `backup` reads and writes etcd's bbolt snapshot files.
-- `common` has the options and the response header.
+- `common` has the options, the conditions and the response header.
 - `browse` presents the data in the web console, and `service` is the entry point for the node.
 
 One put takes this path:

@@ -170,7 +170,7 @@ class EtcdFrontend:
     def _build_server(self, methods: Mapping[str, Method], group: Group) -> GrpcServer:
         config, options, alarms = self._config, self._options, self._maintenance.active_alarms
         endpoints = HttpEndpoints(
-            group, ETCD_VERSION, alarms, self._probe_read, self._metrics.render, config.is_disk_hung
+            group, ETCD_VERSION, alarms, self._probe_read, self._metrics.render, config.unready_reason
         )
         max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
         gateway = Gateway(

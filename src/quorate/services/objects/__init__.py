@@ -16,7 +16,7 @@ parts:
 - `schemas` registers the schema of the code, and refuses code that cannot read the stored data.
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
-- `service` registers the service with a node.
+- `service` registers the service with a node, and `monitoring` declares its conditions and metrics.
 
 A call such as `POST /stock/apples/take` takes this path:
 

@@ -27,7 +27,7 @@ import msgspec
 
 from quorate.common.runtime.scheduler import Priority
 from quorate.consensus.api.replica import NodeId
-from quorate.net.wire.admin import SchemaCheck, SchemaStatus
+from quorate.net.wire.admin import EventualStatus, SchemaCheck, SchemaStatus
 from quorate.objects.protocol.indexes import Query
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem, TraceContext
 from quorate.objects.protocol.task_info import TaskPage
@@ -509,6 +509,19 @@ class ObjectsRouter:
         except TaskRequestError as error:
             return error.problem
         return None
+
+    def describe_eventual(self) -> EventualStatus | None:
+        if not (stats := self.eventual.stats()):
+            return None
+        return EventualStatus(
+            objects=stats["eventual_objects"],
+            size_bytes=stats["eventual_bytes"],
+            lag_ms=stats["eventual_lag_ms"],
+            divergent_slots=stats["eventual_divergent_slots"],
+            handoff_slots=stats["eventual_handoff_slots"],
+            unreplicated_slots=stats["eventual_unreplicated_slots"],
+            repairs=stats["eventual_repaired_objects"] + stats["eventual_read_repairs"],
+        )
 
     def describe_schemas(self) -> SchemaStatus:
         return self.schemas.describe()

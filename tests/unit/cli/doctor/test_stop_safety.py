@@ -26,15 +26,16 @@ FAULTS: dict[str, Callable[[FakeCluster], object]] = {
     "has failed": lambda c: c.statuses[2].update(failure="a bug"),
     "is joining": lambda c: c.statuses[2].update(state="joining"),
     "is resyncing": lambda c: c.set_member(2, resyncing=True),
-    "has a full disk": lambda c: c.statuses[2].update(disk_full=True),
+    "is rejecting writes: its disk is full": lambda c: c.statuses[2].update(disk_full=True),
     "cannot write to its disk": lambda c: c.set_diagnostics(2, fsync_ms=None, disk_error="hung"),
     "did not report on its disk": lambda c: c.reports.update({2: NodeReport(None, "timeout")}),
     "has no replica yet": lambda c: c.statuses[2]["groups"].pop(0),
     "does not follow the leader": lambda c: c.group(2).update(term=2),
     "has diverged": lambda c: c.group(0).update(divergent_voters=[2]),
-    "cannot serve its clients": lambda c: c.statuses[2].update(service_problems={"zookeeper": "port in use"}),
+    "cannot serve zookeeper": lambda c: c.statuses[2].update(service_problems={"zookeeper": "port in use"}),
     "has not caught up": lambda c: c.group(0, group=0).update(caught_up=[1]),
     "has 48,804 entries left to apply": lambda c: c.group(2).update(commit_index=50_000),
+    "has not caught up with zookeeper": lambda c: c.group(2).update(has_applied_read_index=False),
     "is still starting": lambda c: c.group(2).update(serving=False),
 }
 

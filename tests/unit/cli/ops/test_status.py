@@ -29,6 +29,7 @@ from quorate.node.config.address import Address, parse_address
 from quorate.testing.cluster import Cluster
 from tests.support.cli.fake_admin_servers import fake_cluster, fake_listener, http_response, make_node_status, with_etcd
 from tests.support.e2e.cluster import eventually
+from tests.support.node.status_documents import router_status
 
 
 def run_status(*endpoints: str, as_json: bool = False) -> Result:
@@ -317,12 +318,16 @@ def test_diverged_replica_is_reported() -> None:
 
 @pytest.mark.parametrize(
     ("code", "message"),
-    [(17, "is running different code from the leader, node 0"), (0, "has not loaded its object classes")],
+    [
+        (17, "is running different code from the leader, node 0"),
+        (0, "cannot serve objects yet: the object code is not loaded"),
+    ],
 )
 def test_node_with_different_code_than_leader_is_reported(code: int, message: str) -> None:
     def status(node: int, admins: list[str]) -> Any:
         body = make_node_status(node, admins)
         body["groups"][0]["frontend"] = {"code_hash": code if node == 2 else 4711}
+        body["routers"] = [router_status(frontend=body["groups"][0]["frontend"])]
         return body
 
     with fake_cluster(status) as admins:

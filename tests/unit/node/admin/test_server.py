@@ -18,9 +18,10 @@ from hypothesis import strategies as st
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
 from quorate.net.wire.admin import MAX_SCHEMA_CHECK_BYTES, NodeStatus
-from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz, readyz_eventual
+from quorate.node.admin.health import health, livez, readyz, readyz_eventual
 from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
+from quorate.node.monitoring.conditions import MAX_LAG_ENTRIES
 from quorate.node.security.authorizer import Authorizer
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.support.node.status_documents import FORMING, group, member, status
@@ -160,37 +161,42 @@ def test_healthy_node_passes_all_probes() -> None:
 @pytest.mark.parametrize(
     ("changes", "healthy", "ready", "reason"),
     [
-        ({"groups": [group(role="follower", leader=None)]}, False, False, "zookeeper: no leader is known"),
+        ({"groups": [group(role="follower", leader=None)]}, False, False, "zookeeper: no leader is known to node 0"),
         ({"groups": [group(), group("cluster", role="follower", leader=None)]}, False, True, ""),
-        ({"disk_full": True}, False, False, "the disk is full: writes are rejected"),
-        (FORMING, False, False, "the node is forming: node 2 (127.0.0.1:3183) has not been met yet"),
-        ({"state": "joining"}, False, False, "the node is joining"),
-        ({"groups": [group(ready=False)]}, True, False, "zookeeper: this node is the leader but is not ready yet"),
+        ({"disk_full": True}, False, False, "node 0 is rejecting writes: its disk is full"),
+        (FORMING, False, False, "node 0 is forming: node 2 (127.0.0.1:3183) has not been met yet"),
+        ({"state": "joining"}, False, False, "node 0 is joining: waiting for the other nodes"),
+        (
+            {"groups": [group(ready=False)]},
+            True,
+            False,
+            "node 0 is the leader of zookeeper but is not ready for requests yet",
+        ),
         ({"groups": [group(role="follower", leader=1, ready=False)]}, True, True, ""),
         (
             {"groups": [group(role="follower", leader=1, ready=False, serving=False)]},
             True,
             False,
-            "zookeeper: still applying the entries that were committed before startup",
+            "node 0 is still starting zookeeper",
         ),
         (
-            {"groups": [group(role="follower", leader=1, ready=False, serving=False, frontend={"code_hash": 0})]},
+            {"groups": [group(role="follower", leader=1, ready=False, has_applied_read_index=False)]},
             True,
             False,
-            "zookeeper: the object code is not loaded; if this persists, check the node's log",
+            "node 0 has not caught up with zookeeper since it started",
         ),
         (
             {"members": [member(0, resyncing=True), member(1)]},
             True,
             False,
-            "the node lost its data and is resyncing from its peers",
+            "node 0 is resyncing: it votes again once it has caught up",
         ),
         ({"members": [member(0), member(1, resyncing=True)]}, True, True, ""),
         (
             {"groups": [group(commit_index=MAX_LAG_ENTRIES + 11, applied_index=10)]},
             True,
             False,
-            "zookeeper: 10001 committed entries are not applied yet",
+            "node 0 has 10,001 entries left to apply in zookeeper",
         ),
         ({"groups": [group(commit_index=MAX_LAG_ENTRIES + 10, applied_index=10)]}, True, True, ""),
         ({"groups": [group(divergent_voters=[2])]}, False, True, ""),
@@ -198,7 +204,7 @@ def test_healthy_node_passes_all_probes() -> None:
             {"groups": [group(divergent_voters=[0, 2])]},
             False,
             False,
-            "zookeeper: this node's data differs from that of other voters",
+            "zookeeper: replicas have diverged; check the data of node 0 and 2",
         ),
     ],
 )
@@ -214,7 +220,7 @@ def test_health_and_readiness_follow_the_status(
 
 def test_failed_node_fails_all_probes() -> None:
     document = status(failure="LogSyncFailed: EIO")
-    assert livez(document) == (False, {"live": False, "reasons": ["LogSyncFailed: EIO"]})
+    assert livez(document) == (False, {"live": False, "reasons": ["node 0 has failed: LogSyncFailed: EIO"]})
     assert not readyz(document)[0] and not health(document)[0]
 
 
@@ -471,13 +477,14 @@ def test_random_bodies_cause_no_server_error(body: bytes) -> None:
 
 def test_node_without_a_quorum_is_ready_only_for_eventual_traffic() -> None:
     router = {"service": "objects", "group": 1, "shards": {}, "map_version": 0, "serving": True}
-    router["frontend"] = {"eventual_objects": 0, "code_hash": 1}
+    router |= {"frontend": {"code_hash": 1}, "eventual": {}}
     isolated = {"groups": [group(leader=None, role="candidate")], "routers": [router]}
     assert readyz_eventual(status(**isolated))[0] and not readyz(status(**isolated))[0]
     for change in (
         {"disk_full": True},
         {"state": "joining"},
         {"routers": [router | {"serving": False}]},
-        {"routers": [router | {"frontend": {"code_hash": 1}}]},
+        {"routers": [router | {"frontend": {"code_hash": 0}}]},
+        {"routers": [router | {"eventual": None}]},
     ):
         assert not readyz_eventual(status(**isolated | change))[0], change

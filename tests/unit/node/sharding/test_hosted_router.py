@@ -114,7 +114,7 @@ def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
         assert host.shard_map() == shard_map
         assert {shard: tuple(host.replicas(shard)) for shard in PLACEMENTS} == PLACEMENTS
     status = cluster.call(3, cluster.nodes[3].status)
-    assert not [reason for reason in readyz(status)[1]["reasons"] if "journal" in reason]
+    assert status.routers[0].serving and status.has_condition("isolated")
     assert {"journal/1", "journal/2"} <= {*health(status)[1]["leaderless"]}
 
     cluster.kill(4)

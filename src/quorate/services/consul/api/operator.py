@@ -76,7 +76,7 @@ def _server_id(backend: Backend, member: Member) -> str:
 
 def get_leader(request: Request) -> Response:
     # Load balancers and Helm charts use a nonempty response as their readiness check.
-    return request.respond("" if request.backend.config.is_disk_hung() else leader_address(request.backend))
+    return request.respond("" if request.backend.config.unready_reason() else leader_address(request.backend))
 
 
 def get_peers(request: Request) -> Response:
@@ -125,7 +125,7 @@ async def _read_health(request: Request) -> dict[str, Any]:
         }
         for member, name, fields in members
     ]
-    is_healthy = all(server["Healthy"] for server in servers) and not request.backend.config.is_disk_hung()
+    is_healthy = all(server["Healthy"] for server in servers) and not request.backend.config.unready_reason()
     voters = [bool(server["Healthy"]) for server in servers if server["Voter"]]
     tolerance = max(sum(voters) - (len(voters) // 2 + 1), 0)
     return {"Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers}

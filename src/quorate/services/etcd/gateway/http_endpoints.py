@@ -36,7 +36,7 @@ class HttpEndpoints:
         alarms: Callable[[], list[AlarmMember]],
         probe_read: Callable[[Call], None],
         render_metrics: Callable[[], bytes],
-        is_disk_hung: Callable[[], bool],
+        unready_reason: Callable[[], str | None],
     ) -> None:
         """Create the endpoints. `probe_read` must reply to its call as soon as a linearizable read is possible."""
         self._group = group
@@ -44,7 +44,7 @@ class HttpEndpoints:
         self._alarms = alarms
         self._probe_read = probe_read
         self._render_metrics = render_metrics
-        self._is_disk_hung = is_disk_hung
+        self._unready_reason = unready_reason
         self._liveness_checks: Mapping[str, HealthCheck] = {"serializable_read": self._check_serializable_read}
         self._readiness_checks: Mapping[str, HealthCheck] = {
             "data_corruption": self._check_data_corruption,
@@ -98,8 +98,8 @@ class HttpEndpoints:
     # --- checks --------------------------------------------------------------------------------
 
     async def _check_linearizable_read(self, request: Request) -> str:
-        if self._is_disk_hung():
-            return "the disk is hung"  # The only voter of a cluster could still confirm a read.
+        if reason := self._unready_reason():
+            return f"the node is not ready: {reason}"
         call = HttpCall(msgspec.structs.replace(request, headers={}))  # A probe has no gRPC timeout or metadata.
         try:
             self._probe_read(call)

@@ -72,8 +72,9 @@ class ServerView:
     """When the frontend began to accept connections."""
 
     def is_serving(self) -> bool:
-        has_data = self.group.leadership.leader is not None or self.read_only.is_active
-        return has_data and not self.config.is_disk_hung()
+        if self.read_only.is_active:
+            return not self.config.is_disk_hung()
+        return self.group.leadership.leader is not None and self.config.unready_reason() is None
 
     def packets(self) -> tuple[int, int]:
         """Return the requests received, and the responses and watch events sent, since the last `srst`."""

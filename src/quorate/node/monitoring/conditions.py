@@ -1,0 +1,271 @@
+"""Decides a node's health, by turning the measurements in its status document into a list of conditions.
+
+The health checks, the metrics, `quorate status`, `quorate doctor` and the console all read that list. Services add
+their own conditions (see `services.monitoring`). Checks that compare several nodes are in the CLI.
+
+Readiness has two purposes. A load balancer must avoid a node if another node would serve its clients better, and a
+rolling restart must wait until the restarted node is of use to its quorums. Therefore:
+
+- A node is *caught up* once each of its voting replicas has applied a read index that it obtained since startup. Its
+  own commit index proves nothing, because that is as far behind as its log. A new member, which votes nowhere yet,
+  needs all of its replicas, and so their snapshots.
+- A shard without a leader is exempt while the node reaches the cluster group's leader and no peer reports a leader for
+  that shard. Every other node would fail the same requests, and only those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from quorate.net.wire.admin import Condition, GroupStatus, HealthCheck, NodeStatus, Severity
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.monitoring import ConditionType
+from quorate.services.registry import SERVICES
+
+MAX_LAG_ENTRIES: Final = 10_000
+"""A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""
+
+_NOT_SERVING: Final = (HealthCheck.READY, HealthCheck.READY_EVENTUAL, HealthCheck.QUORUM)
+_BROKEN: Final = (*_NOT_SERVING, HealthCheck.HEALTH)
+_BEHIND: Final = (HealthCheck.READY, HealthCheck.QUORUM)
+_UNAVAILABLE: Final = (HealthCheck.READY, HealthCheck.HEALTH)
+_NETWORK_ADVICE: Final = "check the other nodes, and the network between the peer ports"
+_LAG_ADVICE: Final = "wait, or check the node's disk, CPU and network"
+
+NODE_FAILED: Final = ConditionType(
+    "node_failed",
+    Severity.CRITICAL,
+    (HealthCheck.LIVE, *_BROKEN),
+    "An error has halted the node.",
+    "read the node's log, and restart it",
+)
+EXCLUDED: Final = ConditionType(
+    "excluded",
+    Severity.CRITICAL,
+    _BROKEN,
+    "The cluster no longer accepts the node, for example because it was recovered without it.",
+    "stop the node",
+)
+NOT_MEMBER: Final = ConditionType(
+    "not_member",
+    Severity.WARNING,
+    _BROKEN,
+    "The node is forming or joining a cluster.",
+    "check the node's process, log and admin address",
+)
+RESYNCING: Final = ConditionType(
+    "resyncing", Severity.WARNING, _NOT_SERVING, "The node lost its data, and copies it from its peers.", _LAG_ADVICE
+)
+STOPPING: Final = ConditionType("stopping", Severity.WARNING, (HealthCheck.QUORUM,), "The node is shutting down.")
+DISK_HUNG: Final = ConditionType(
+    "disk_hung",
+    Severity.CRITICAL,
+    _BROKEN,
+    "An fsync does not return, so the node has disconnected from its peers.",
+    "repair or reattach the disk (see `dmesg`), after which the node resumes; or replace the node",
+)
+DISK_FULL: Final = ConditionType(
+    "disk_full",
+    Severity.CRITICAL,
+    _BROKEN,
+    "The disk has no space for the WAL, so the node rejects writes.",
+    "grow the volume or free some space, but never delete files from log/ or snapshots/",
+)
+BACKUP_FAILING: Final = ConditionType(
+    "backup_failing",
+    Severity.WARNING,
+    (),
+    "The last attempt to list, save or delete scheduled backups failed.",
+    "check the backup destination and settings",
+)
+PEER_UNREACHABLE: Final = ConditionType(
+    "peer_unreachable", Severity.WARNING, (), "The link to at least one member is closed or silent.", _NETWORK_ADVICE
+)
+ISOLATED: Final = ConditionType(
+    "isolated",
+    Severity.CRITICAL,
+    _UNAVAILABLE,
+    "A node of a sharded cluster knows no leader of the cluster group, and reaches no peer or no leader at all.",
+    _NETWORK_ADVICE,
+)
+NO_SERVICE: Final = ConditionType(
+    "no_service",
+    Severity.INFO,
+    (HealthCheck.READY,),
+    "No service runs on the node.",
+    "enable a service, or reshard the cluster if this is a data node",
+)
+SERVICE_FAILING: Final = ConditionType(
+    "service_failing",
+    Severity.CRITICAL,
+    (HealthCheck.HEALTH, HealthCheck.SERVICE, HealthCheck.QUORUM),
+    "The node cannot serve an enabled service, for example because its port is in use.",
+    "fix the error in the node's log, then restart it if needed",
+)
+SERVICE_STARTING: Final = ConditionType(
+    "service_starting", Severity.WARNING, _NOT_SERVING, "The listener of a service is not open yet.", _LAG_ADVICE
+)
+QUOTA_REACHED: Final = ConditionType(
+    "quota_reached", Severity.CRITICAL, (), "A service has reached its storage quota, and rejects writes that add data."
+)
+NO_LEADER: Final = ConditionType(
+    "no_leader",
+    Severity.CRITICAL,
+    _UNAVAILABLE,
+    "Neither the node nor a peer that it reaches knows a leader of the group. The node stays ready if this is the "
+    "cluster group, a failing service, a shard in which it does not vote, or a lost shard.",
+    _NETWORK_ADVICE,
+)
+LEADER_UNREACHABLE: Final = ConditionType(
+    "leader_unreachable",
+    Severity.CRITICAL,
+    _UNAVAILABLE,
+    "A peer reports a leader of the group, but the node does not hear from that leader. The node stays ready if this "
+    "is the cluster group, a failing service, or a shard in which it does not vote.",
+    _NETWORK_ADVICE,
+)
+LEADER_NOT_READY: Final = ConditionType(
+    "leader_not_ready",
+    Severity.CRITICAL,
+    (HealthCheck.READY,),
+    "The node was elected, but does not accept requests yet. It stays ready if the group is a shard or failing.",
+    "see the troubleshooting guide",
+)
+CATCHING_UP: Final = ConditionType(
+    "catching_up",
+    Severity.WARNING,
+    _BEHIND,
+    "A replica has not applied a read index since it started. The node stays ready if the replica belongs to a lost "
+    "shard, or is a learner of a shard or the cluster group on a node that votes elsewhere.",
+    _LAG_ADVICE,
+)
+APPLY_LAG: Final = ConditionType(
+    "apply_lag",
+    Severity.WARNING,
+    _BEHIND,
+    f"More than {MAX_LAG_ENTRIES:,} committed entries are not applied. The node stays ready if this is a shard, "
+    "the cluster group or a failing service.",
+    _LAG_ADVICE,
+)
+DIVERGED: Final = ConditionType(
+    "diverged",
+    Severity.CRITICAL,
+    _UNAVAILABLE,
+    "The voters of a group hold different data. The node stays ready unless it serves the suspect data.",
+    "see the troubleshooting guide",
+)
+
+CONDITION_TYPES: Final = (
+    *(NODE_FAILED, EXCLUDED, NOT_MEMBER, RESYNCING, STOPPING, DISK_HUNG, DISK_FULL, BACKUP_FAILING),
+    *(PEER_UNREACHABLE, ISOLATED, NO_SERVICE, SERVICE_FAILING, SERVICE_STARTING, QUOTA_REACHED),
+    *(NO_LEADER, LEADER_UNREACHABLE, LEADER_NOT_READY, CATCHING_UP, APPLY_LAG, DIVERGED),
+    *(declared for spec in SERVICES.values() for declared in spec.monitoring.condition_types),
+)
+
+
+def find_conditions(status: NodeStatus) -> tuple[Condition, ...]:
+    """Return the conditions that follow from a node's measurements, with causes before their symptoms."""
+    return (
+        *_node_conditions(status),
+        *(condition for spec in SERVICES.values() for condition in spec.monitoring.find_conditions(status)),
+        *_network_conditions(status),
+        *_replica_conditions(status),
+        *_service_conditions(status),
+    )
+
+
+def _node_conditions(status: NodeStatus) -> Iterator[Condition]:
+    node = f"node {status.node}"
+    if status.failure is not None:
+        yield NODE_FAILED.report(f"{node} has failed: {status.failure}")
+    if status.exclusion is not None:
+        yield EXCLUDED.report(f"{node} is excluded: {status.exclusion}")
+    if status.state != "member":
+        yield NOT_MEMBER.report(f"{node} is {status.state}: {status.waiting_for or 'waiting for the other nodes'}")
+    if any(member.node == status.node and member.resyncing for member in status.members):
+        yield report_resync(status.node)
+    if status.stopping:
+        yield STOPPING.report(f"{node} is shutting down")
+    if status.disk_hung:
+        yield DISK_HUNG.report(f"{node} is not serving: its disk is hung")
+    if status.disk_full:
+        yield DISK_FULL.report(f"{node} is rejecting writes: its disk is full")
+    if status.backup is not None and status.backup.problem:
+        yield BACKUP_FAILING.report(f"backups are FAILING on {node}: {status.backup.problem}")
+
+
+def report_resync(node: int) -> Condition:
+    """Return the condition of a resyncing member. Its peers know of the resync before the member itself does."""
+    return RESYNCING.report(f"node {node} is resyncing: it votes again once it has caught up")
+
+
+def _reaches_cluster_leader(status: NodeStatus) -> bool:
+    return any(group.group == CLUSTER_GROUP and group.leader is not None for group in status.groups)
+
+
+def _network_conditions(status: NodeStatus) -> Iterator[Condition]:
+    peers = [member for member in status.members if member.node != status.node and not member.leaving]
+    if lost := [str(peer.node) for peer in peers if not peer.connected]:
+        names = f"node{'s' if len(lost) > 1 else ''} {', '.join(lost)}"
+        yield PEER_UNREACHABLE.report(f"node {status.node} has no connection to {names}")
+    # The node's own shards do not show this if it holds none, or is their only replica.
+    is_alone = len(lost) == len(peers) or all(group.leader is None for group in status.groups)
+    if is_alone and any(router.map_version for router in status.routers) and not _reaches_cluster_leader(status):
+        yield ISOLATED.report(f"node {status.node} is isolated: it reaches no leader on another node")
+
+
+def _replica_conditions(status: NodeStatus) -> Iterator[Condition]:
+    node = f"node {status.node}"
+    sharded = {router.service for router in status.routers if router.map_version}
+    reaches_cluster_leader = _reaches_cluster_leader(status)
+    is_new_member = all(group.role == "learner" for group in status.groups)
+    for group in status.groups:
+        name, is_shard = group.name, group.service in sharded
+        is_lost = is_shard and reaches_cluster_leader and group.leader is None and group.reported_leader is None
+        is_needed = (group.role != "learner" or is_new_member) and not is_lost
+        # If one service fails, a load balancer must keep using the others.
+        has_clients = group.group != CLUSTER_GROUP and group.service not in status.service_problems
+        is_whole_service = has_clients and not is_shard
+        if group.leader is None:
+            yield _report_missing_leader(node, group, stays_ready=not (is_whole_service or (has_clients and is_needed)))
+        elif group.role == "leader" and not group.ready and group.group != CLUSTER_GROUP:
+            message = f"{node} is the leader of {name} but is not ready for requests yet"
+            yield LEADER_NOT_READY.report(message, name, stays_ready=not is_whole_service)
+        if not group.has_applied_read_index:
+            message = f"{node} has not caught up with {name} since it started"
+            yield CATCHING_UP.report(message, name, stays_ready=not (is_whole_service or is_needed))
+        if (lag := group.commit_index - group.applied_index) > MAX_LAG_ENTRIES:
+            message = f"{node} has {lag:,} entries left to apply in {name}"
+            yield APPLY_LAG.report(message, name, stays_ready=not is_whole_service)
+        if suspects := sorted(group.divergent_voters):
+            message = f"{name}: replicas have diverged; check the data of node {' and '.join(map(str, suspects))}"
+            yield DIVERGED.report(message, name, stays_ready=not (has_clients and status.node in suspects))
+
+
+def _report_missing_leader(node: str, group: GroupStatus, *, stays_ready: bool) -> Condition:
+    if group.reported_leader is None:
+        return NO_LEADER.report(f"{group.name}: no leader is known to {node}", group.name, stays_ready=stays_ready)
+    message = f"{group.name}: the leader, node {group.reported_leader}, is not reachable from {node}"
+    return LEADER_UNREACHABLE.report(message, group.name, stays_ready=stays_ready)
+
+
+def _service_conditions(status: NodeStatus) -> Iterator[Condition]:
+    node = f"node {status.node}"
+    is_open = dict.fromkeys(status.loading_services, False)
+    is_open |= {group.service: group.serving for group in status.groups if group.group != CLUSTER_GROUP}
+    is_open |= {router.service: router.serving for router in status.routers}
+    if status.groups and not is_open:
+        if any(member.node == status.node and member.data_node for member in status.members):
+            cause = "this data node has just joined, or the cluster is not sharded: see `quorate shard reshard`"
+        else:
+            cause = "it has just joined, or none is enabled"
+        yield NO_SERVICE.report(f"no service runs on {node}: {cause}")
+    for service, problem in status.service_problems.items():
+        yield SERVICE_FAILING.report(f"{node} cannot serve {service}: {problem}", service)
+    for service in is_open:
+        if not is_open[service] and service not in status.service_problems:
+            yield SERVICE_STARTING.report(f"{node} is still starting {service}", service)
+    for service, quota in status.quotas.items():
+        if quota.is_reached:
+            yield QUOTA_REACHED.report(f"{service} is rejecting writes that add data: its quota is reached", service)

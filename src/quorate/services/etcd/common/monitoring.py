@@ -1,0 +1,27 @@
+"""Declares the conditions of the etcd service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from quorate.net.wire.admin import Condition, NodeStatus, Severity
+from quorate.services.monitoring import ConditionType, ServiceMonitoring
+
+ALARM_RAISED: Final = ConditionType(
+    "alarm_raised",
+    Severity.CRITICAL,
+    (),
+    "A client has raised an etcd alarm, so etcd rejects requests.",
+    "find out why the alarm was raised, and disarm it",
+)
+
+
+def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
+    for group in status.groups:
+        if group.frontend.get("raised_alarms"):
+            cause = "a client raised an alarm (etcdctl alarm list, etcdctl alarm disarm)"
+            yield ALARM_RAISED.report(f"{group.name} is rejecting requests: {cause}", group.name)
+
+
+ETCD_MONITORING: Final = ServiceMonitoring(condition_types=(ALARM_RAISED,), find_conditions=_find_conditions)

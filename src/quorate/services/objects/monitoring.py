@@ -1,0 +1,156 @@
+"""Declares the conditions and metrics of the objects service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from quorate.net.wire.admin import Condition, HealthCheck, NodeStatus, Severity
+from quorate.services.monitoring import ConditionType, MetricSpec, ServiceMonitoring
+
+# Failed readiness is the signal that stops a rollout.
+_NEED_CODE: Final = (HealthCheck.READY, HealthCheck.READY_EVENTUAL, HealthCheck.QUORUM)
+
+CODE_REFUSED: Final = ConditionType(
+    "code_refused",
+    Severity.CRITICAL,
+    (*_NEED_CODE, HealthCheck.HEALTH, HealthCheck.SERVICE),
+    "The node's object code cannot read the stored data.",
+    "change the code as the reason says, or restart the node with its previous code",
+)
+CODE_PENDING: Final = ConditionType(
+    "code_pending",
+    Severity.WARNING,
+    _NEED_CODE,
+    "New object code has not been checked against the stored data yet.",
+    "start the other nodes",
+)
+CODE_NOT_LOADED: Final = ConditionType(
+    "code_not_loaded",
+    Severity.WARNING,
+    _NEED_CODE,
+    "No worker process has loaded the object code. A node whose listener is already open stays ready.",
+    "if this persists, check the node's log",
+)
+WORKERS_FAILING: Final = ConditionType(
+    "workers_failing",
+    Severity.CRITICAL,
+    (HealthCheck.HEALTH, HealthCheck.SERVICE),
+    "The worker processes cannot start or load the object code.",
+    "fix the error in the node's log, then restart it if needed",
+)
+
+
+def _find_conditions(status: NodeStatus) -> Iterator[Condition]:
+    for router in status.routers:
+        service, stats = router.service, router.frontend
+        prefix = f"node {status.node} cannot serve {service}"
+        if (refusal := router.schemas.refusal) is not None:
+            cause = f"its code is refused as incompatible with the stored data:\n{refusal}"
+            yield CODE_REFUSED.report(f"{prefix}: {cause}", service)
+            continue
+        if stats.get("workers_failing"):
+            cause = "its worker processes cannot start or load the object code"
+            yield WORKERS_FAILING.report(f"{prefix}: {cause}", service)
+        if router.schemas.is_pending:
+            cause = "the object code awaits its check against the stored data, which needs a quorum"
+            yield CODE_PENDING.report(f"{prefix} yet: {cause}", service)
+        elif stats.get("code_hash") == 0:
+            message = f"{prefix} yet: the object code is not loaded"
+            yield CODE_NOT_LOADED.report(message, service, stays_ready=router.serving)
+
+
+_METRICS: Final = (
+    MetricSpec("dead_letters", "dead_letters", "Tasks that failed permanently and were not retried or cancelled."),
+    MetricSpec(
+        "oldest_prepared_deadline_s",
+        "prepared_deadline_timestamp_seconds",
+        "Earliest deadline of the shard's prepared transactions in Unix time, or 0 if there are none.",
+    ),
+    MetricSpec(
+        "failed_tasks", "failed_tasks", "Tasks that failed permanently while this node was the leader.", is_counter=True
+    ),
+    MetricSpec("slots", "shard_slots", "Slots that the shard owns.", is_per_shard=True),
+    MetricSpec("objects", "shard_objects", "Objects in the shard.", is_per_shard=True),
+    MetricSpec("size_bytes", "shard_size_bytes", "Size of the shard's data.", is_per_shard=True),
+    MetricSpec(
+        "prepared",
+        "shard_prepared_transactions",
+        "Cross-shard transactions that hold locks in the shard.",
+        is_per_shard=True,
+    ),
+    MetricSpec(
+        "calls", "shard_calls", "Calls that this node executed for the shard.", is_per_shard=True, is_counter=True
+    ),
+    MetricSpec(
+        "cross_shard_transactions",
+        "shard_cross_shard_transactions",
+        "Cross-shard transactions that this node committed as their coordinator.",
+        is_per_shard=True,
+        is_counter=True,
+    ),
+    MetricSpec(
+        "recovered_transactions",
+        "shard_recovered_transactions",
+        "Prepared transactions whose outcome this node had to request from their primary shard.",
+        is_per_shard=True,
+        is_counter=True,
+    ),
+    MetricSpec(
+        "moved_slots",
+        "shard_moved_slots",
+        "Slots that this node moved out of the shard.",
+        is_per_shard=True,
+        is_counter=True,
+    ),
+    MetricSpec("eventual_objects", "eventual_objects", "Eventually consistent objects on this node."),
+    MetricSpec("eventual_bytes", "eventual_size_bytes", "Size of the eventually consistent objects on this node."),
+    MetricSpec(
+        "eventual_lag_ms",
+        "eventual_replication_lag_seconds",
+        "Age of this node's oldest eventually consistent write that some replica has not confirmed, or 0.",
+    ),
+    MetricSpec(
+        "eventual_divergent_slots",
+        "eventual_divergent_slots",
+        "Slots in which this node and another replica are known or presumed to differ, beyond replication delay.",
+    ),
+    MetricSpec(
+        "eventual_catch_up_slots",
+        "eventual_catch_up_slots",
+        "Slots for which this node does not count toward quorums yet, because their replicas have changed.",
+    ),
+    MetricSpec(
+        "eventual_handoff_slots",
+        "eventual_handoff_slots",
+        "Slots that this node no longer replicates, and keeps until their current replicas have its data.",
+    ),
+    MetricSpec(
+        "eventual_writes",
+        "eventual_writes",
+        "Writes to eventually consistent objects that this node executed.",
+        is_counter=True,
+    ),
+    MetricSpec(
+        "eventual_repaired_objects",
+        "eventual_repaired_objects",
+        "Objects that anti-entropy repaired on this node.",
+        is_counter=True,
+    ),
+    MetricSpec(
+        "eventual_read_repairs",
+        "eventual_read_repairs",
+        "Repairs of stale replicas that this node's requests made.",
+        is_counter=True,
+    ),
+    MetricSpec(
+        "eventual_sync_bytes",
+        "eventual_anti_entropy_sent_bytes",
+        "Bytes that this node sent for anti-entropy.",
+        is_counter=True,
+    ),
+)
+
+OBJECTS_MONITORING: Final = ServiceMonitoring(
+    _METRICS, (CODE_REFUSED, CODE_PENDING, CODE_NOT_LOADED, WORKERS_FAILING), _find_conditions
+)
