@@ -193,6 +193,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md
+      - reference/conditions.md
       - reference/admin-api.md
       - reference/limits.md
       - reference/etcd.md

@@ -105,7 +105,7 @@ groups:
           description: "Writes that add data are rejected until space is freed. Run `quorate doctor` for the remedy."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateEtcdAlarmRaised
-        expr: max by (cluster) (quorate_service_value{service="etcd", part="frontend", name="raised_alarms"}) > 0
+        expr: max by (cluster) (quorate_condition{code="alarm_raised"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "A client has raised an etcd alarm in cluster {{ $labels.cluster }}"
@@ -159,6 +159,14 @@ groups:
           summary: "{{ $labels.instance }} is connected to only {{ $value }} members of cluster {{ $labels.cluster }}"
           description: "Prometheus can scrape every node, so check the network between the nodes."
           runbook: docs/operations/troubleshoot.md#nodes-cannot-connect-to-each-other
+      - alert: QuorateNodeNotReady
+        expr: quorate_ready == 0 unless on (cluster, instance) quorate_condition{code="no_service"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} in cluster {{ $labels.cluster }} is not ready"
+          description: "Do not restart another node. The metric quorate_condition and `quorate doctor` give the reason."
+          runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
       - alert: QuorateQuotaNearlyReached
         expr: max by (cluster, service) (quorate_quota_used_bytes / quorate_quota_limit_bytes) >= 0.8
         for: 5m

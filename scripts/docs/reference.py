@@ -33,7 +33,8 @@ from quorate.net.wire.admin import BackupStatus, CrlStatus, GroupStatus, NodeSta
 from quorate.node.config.address import Address
 from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
-from quorate.node.monitoring.metrics import NodeMetrics, PrometheusExporter
+from quorate.node.monitoring.conditions import CONDITION_TYPES
+from quorate.node.monitoring.metrics import SERVICE_METRICS, NodeMetrics, PrometheusExporter
 from quorate.objects.protocol.messages import Problem
 from quorate.services.objects.http.common import STATUS_BY_CODE
 from quorate.services.registry import SERVICES
@@ -212,13 +213,7 @@ def format_default(field: dataclasses.Field[Any]) -> str:
 
 def node_metrics() -> Iterator[str]:
     """Describe the metrics of an imaginary leader whose status produces a sample, and so the labels, of each one."""
-    store = ["revision", "objects", "slots", "prepared", "oldest_prepared_deadline_s", "dead_letters"]
-    frontend = ["connections", "in_flight", "sessions", "watches", "requests", "events"]
-    frontend += ["soft_quota_violations", "hard_quota_violations", "size_bytes", "calls"]
-    frontend += ["cross_shard_transactions", "recovered_transactions", "moved_slots", "failed_tasks"]
-    frontend += ["client_agents", "failed_client_agents"]
-    eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots", "catch_up_slots"]
-    eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
+    stats = {metric.key: 0 for metric in SERVICE_METRICS if metric.key.startswith("eventual_")}
     leadership: dict[str, Any] = {"role": "leader", "leader": 0, "term": 1, "ready": True}
     group = GroupStatus(
         group=3,
@@ -227,11 +222,10 @@ def node_metrics() -> Iterator[str]:
         commit_index=0,
         applied_index=0,
         match_indexes={"1": 0},
-        store=dict.fromkeys(store, 0),
-        frontend=dict.fromkeys(frontend, 0),
+        store={"revision": 0},
+        frontend={metric.key: 0 for metric in SERVICE_METRICS if metric.key not in stats},
         **leadership,
     )
-    stats = {f"eventual_{name}": 0 for name in eventual}
     router = RouterStatus(service="objects", group=3, serving=True, map_version=1, shards={"0": 3}, frontend=stats)
     status = NodeStatus(
         cluster_id="0" * 32,
@@ -241,6 +235,7 @@ def node_metrics() -> Iterator[str]:
         members=(),
         groups=(group,),
         routers=(router,),
+        conditions=(CONDITION_TYPES[0].report(""),),
         backup=BackupStatus(destination="", interval_s=0, last_success_s=0),
         certificate_expiry_s={"etcd": 0},
         ca_expiries_s={"etcd": (0,)},
@@ -257,6 +252,15 @@ def node_metrics() -> Iterator[str]:
     operation.count_error("503", is_server_fault=True)
     exporter = PrometheusExporter(lambda: status, metrics, Scheduler(), memory, include_process_metrics=True)
     yield metrics_table(exporter.render().decode())
+
+
+def conditions() -> Iterator[str]:
+    rows = []
+    for each in CONDITION_TYPES:
+        checks = ", ".join(f"`{check}`" for check in each.fails)
+        advice = each.advice and f" Next: {each.advice}."
+        rows.append((f"`{each.code}`", each.severity.value, checks, each.description + advice))
+    yield table(("Code", "Severity", "Fails", "Meaning"), sorted(rows))
 
 
 def etcd_metrics() -> Iterator[str]:
@@ -311,6 +315,7 @@ def object_errors() -> Iterator[str]:
 GENERATORS: Final[Mapping[str, Callable[[], Iterator[str]]]] = {
     "commands": commands,
     "settings": settings,
+    "conditions": conditions,
     "node-metrics": node_metrics,
     "etcd-metrics": etcd_metrics,
     "exception-tree": exception_tree,

@@ -25,6 +25,7 @@ from playwright.sync_api import Browser, Locator, Page, Route, expect
 import quorate
 from quorate.net.wire.admin import ShardNodeStatus
 from quorate.node.config.config import render_config
+from quorate.node.monitoring.conditions import DISK_FULL
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
 from tests.support.consul.client_agents import client_agent
@@ -134,7 +135,8 @@ def test_cluster_of_100_nodes_is_summarized(operator: Page) -> None:
     real = operator.evaluate("async () => (await import('/-/state.js')).state")
     first = real["reports"][str(real["hello"]["node"])]
     members = [first["members"][0] | {"node": node, "voter": node < 3, "data_node": node >= 3} for node in range(100)]
-    reports = {str(node): first | {"groups": [], "disk_full": node == 42} for node in range(3, 98)}
+    full = msgspec.to_builtins([DISK_FULL.report("its disk is full")])
+    reports = {str(node): first | {"groups": [], "conditions": full if node == 42 else []} for node in range(3, 98)}
     routers = [{"service": "objects", "map_version": 1, "frontend": {}, "shards": dict.fromkeys(range(256), 0)}]
     reports |= {node: report | {"members": members, "routers": routers} for node, report in real["reports"].items()}
     page, errors = operator.context.new_page(), list[object]()

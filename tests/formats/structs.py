@@ -268,6 +268,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         membership_version=11,
         format=12,
         quotas={"s13": replication_messages.QuotaReport(limit_bytes=14, is_reached=True)},
+        leaders={15: 16},
     ),
     replication_messages.QuotaReport(limit_bytes=1, is_reached=True),
     replication_messages.BootstrapPeers(incarnations={1: "s2"}),

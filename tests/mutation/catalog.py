@@ -16,7 +16,7 @@ from tests.mutation.consensus_mutants import (
     zab,
 )
 from tests.mutation.mutant import Mutant
-from tests.mutation.node_mutants import groups, membership, rejoin, replication, storage
+from tests.mutation.node_mutants import groups, health, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
     activities,
     consul,
@@ -39,6 +39,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *raft_log.MUTANTS,
     *linearizable_reads.MUTANTS,
     *storage.MUTANTS,
+    *health.MUTANTS,
     *replication.MUTANTS,
     *membership.MUTANTS,
     *leader_transfer.MUTANTS,

@@ -14,9 +14,7 @@ def missing_metrics(metrics_page: str) -> set[str]:
     deploy_text = "".join((DEPLOY / name).read_text(encoding="utf-8") for name in ("alerts.yml", "grafana.json"))
     metrics = {*re.findall(r"\b(?:quorate|process)_[a-z_]+", deploy_text)}
     values = {name for names in re.findall(r'\bname=~?\\?"([a-z_|]+)', deploy_text) for name in names.split("|")}
-    assert len(metrics) > 20 and "raised_alarms" in values and "znodes" in values, (
-        "the patterns no longer match the files in deploy/"
-    )
+    assert len(metrics) > 20 and "znodes" in values, "the patterns no longer match the files in deploy/"
     exported = {*re.findall(r"^(?:# HELP )?((?:quorate|process)_\w+)", metrics_page, re.MULTILINE)}
     # A histogram with labels has no samples before its first observation.
     for name in re.findall(r"^# TYPE (\w+) histogram", metrics_page, re.MULTILINE):

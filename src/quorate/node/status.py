@@ -33,6 +33,7 @@ from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.conditions import find_conditions
 from quorate.node.quotas import QuotaTracker
+from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.context import SecurityContext
 from quorate.services.membership.store import ClusterStore
@@ -46,6 +47,7 @@ class ReportedNode(Protocol):
     config: NodeConfig
     members: ClusterStore
     peer_status: PeerTracker
+    connectivity: Connectivity
     memory: MemoryBudget
     quotas: QuotaTracker
     failed: asyncio.Future[BaseException]
@@ -101,9 +103,17 @@ class StatusReporter:
 
     def _describe_group(self, group: ReplicatedGroup) -> GroupStatus:
         status = group.describe()
-        if status.leader is None:
-            return replace(status, reported_leader=self._node.peer_status.reported_leader(group))
-        return status
+        return status if status.leader is not None else replace(status, reported_leader=self._find_leader(group))
+
+    def _find_leader(self, group: ReplicatedGroup) -> int | None:
+        """Return another node that leads the group according to a reachable peer, which still reaches that node."""
+        connectivity = self._node.connectivity
+        for peer in sorted(connectivity.reachable):
+            leader = self._node.peer_status.reported_leader(group.group_id, peer)
+            outdated = (None, group.node_id, *(connectivity.unreachable_from(peer) or ()))
+            if leader not in outdated and group.has_replica_on(peer):
+                return leader
+        return None
 
     def _measure(self, replicas: Sequence[ReplicatedGroup], routers: tuple[RouterStatus, ...]) -> NodeStatus:
         """Return a status document that has no conditions yet."""
@@ -116,6 +126,8 @@ class StatusReporter:
         if config.is_data_node:
             services = config.services
         protections = listener_protections(dataclasses.replace(config, services=services))
+        # A node without groups only performs handshakes, and gets no heartbeats.
+        connected = {config.node, *node.connectivity.reachable} if groups else node.peer_status.connected_nodes()
         return NodeStatus(
             version=__version__,
             cluster=config.cluster,
@@ -139,7 +151,7 @@ class StatusReporter:
             term=groups[0].term if groups else 0,
             ready=groups[0].ready if groups else False,
             protocol_state=groups[0].protocol_state if groups else {},
-            members=admission.describe_members(node.peer_status.connected_nodes()),
+            members=admission.describe_members(connected),
             groups=groups,
             routers=routers,
             loading_services=tuple(manager.loading_services()),

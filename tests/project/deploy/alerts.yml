@@ -130,7 +130,8 @@ tests:
       - {series: 'quorate_members{cluster="shop", instance="db0", role="voter"}', values: "3x30"}
       - {series: 'quorate_members_connected{cluster="shop", instance="db0"}', values: "2x30"}
       - {series: 'quorate_disk_full{cluster="shop", instance="db0"}', values: "1x30"}
-      - series: quorate_service_value{cluster="shop", service="etcd", part="frontend", name="raised_alarms"}
+      - {series: 'quorate_ready{cluster="shop", instance="db0"}', values: "0x30"}
+      - series: quorate_condition{cluster="shop", code="alarm_raised", severity="critical", subject="etcd"}
         values: "1x30"
       - {series: 'quorate_service_failing{cluster="shop", instance="db0", service="objects"}', values: "1x30"}
       - {series: 'quorate_divergent_voters{cluster="shop", instance="db0", service="etcd"}', values: "1x30"}
@@ -154,6 +155,7 @@ tests:
           - {labels: '{alertname="QuorateEtcdAlarmRaised"}', value: 1}
           - {labels: '{alertname="QuorateMembershipChangeStuck"}', value: 1}
           - {labels: '{alertname="QuorateHighApplyLag"}', value: 1}
+          - {labels: '{alertname="QuorateNodeNotReady"}', value: 1}
           - {labels: '{alertname="QuorateNodePartitioned"}', value: 1}
           - {labels: '{alertname="QuorateNodeResynced"}', value: 1}
           - {labels: '{alertname="QuorateServiceFailing"}', value: 1}

@@ -182,7 +182,7 @@ class ClusterView:
         if condition.code != QUOTA_REACHED.code:
             return condition
         usage = self.explain_quota(condition.subject, self.fullest_quotas()[condition.subject])
-        return replace(condition, message=f"{condition.message}; {usage}")
+        return replace(condition, message=f"{condition.message}: {usage}")
 
     def critical_conditions(self) -> list[Condition]:
         return [condition for condition in self.conditions if condition.severity is Severity.CRITICAL]

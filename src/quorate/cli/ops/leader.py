@@ -68,7 +68,8 @@ def list_leaders(endpoints: Endpoints, as_json: bool) -> None:
     """
     view = _query_formed_cluster(endpoints)
     if as_json:
-        click.echo(json.dumps({"groups": [_group_to_dict(view, group) for group in view.group_names]}, indent=2))
+        groups = [_group_to_dict(view, group) for group in view.group_names]
+        click.echo(json.dumps({"groups": groups, "unreachable_leaders": view.unreachable_leader_warnings()}, indent=2))
     else:
         click.echo(_format_leaders(view))
     if any(view.leadership(group) is None for group in view.group_names):
@@ -82,7 +83,6 @@ def _group_to_dict(view: ClusterView, group: int) -> dict[str, object]:
         "group": group,
         "service": view.group_names[group],
         "leader": leadership and leadership.leader,
-        "unreachable": leadership is None and view.may_have_leader(group),
         "term": leadership and leadership.term,
         "ready": leadership is not None and leadership.ready,
         "followed_by": following,

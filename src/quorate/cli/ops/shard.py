@@ -196,7 +196,7 @@ def _obstacles(listing: ShardList) -> list[str]:
     """Describe the failures that can keep a change from finishing."""
     obstacles = _node_obstacles(listing)
     if leaderless := [shard for shard in listing.shards if shard.leader is None]:
-        obstacles.append(f"no leader for {_name_shards(leaderless)}")
+        obstacles.append(f"no leader for {_name_shards(leaderless)} is reachable")
     return obstacles + [
         obstacle.describe(shard.shard, shard.stats["move_obstacle_shard"])
         for shard in listing.shards

@@ -69,6 +69,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
     peer: str
     admin: str | None = None
     connected: bool = False
+    """Whether messages pass in both directions between the reporting node and this member."""
     voter: bool = True
     resyncing: bool = False
     """Whether the member lost its data directory. It votes again once it has caught up."""

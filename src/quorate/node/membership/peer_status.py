@@ -174,13 +174,9 @@ class PeerTracker:
         """See `GroupHost.reported_index`."""
         return self._applied_indexes.get(peer, {}).get(group_id, 0)
 
-    def reported_leader(self, group: ReplicatedGroup) -> NodeId | None:
-        """Return another node that leads the group according to a connected peer, or None."""
-        for peer in self.connected_nodes():
-            leader = self._leaders.get(peer, {}).get(group.group_id)
-            if leader not in (None, self._admission.node) and group.has_replica_on(peer):
-                return leader
-        return None
+    def reported_leader(self, group_id: int, peer: NodeId) -> NodeId | None:
+        """Return the leader of a group according to the peer's last report."""
+        return self._leaders.get(peer, {}).get(group_id)
 
     def send_applied_indexes(self, to: NodeId) -> None:
         """See `GroupHost.send_applied_indexes`."""

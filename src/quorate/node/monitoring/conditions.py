@@ -268,4 +268,4 @@ def _service_conditions(status: NodeStatus) -> Iterator[Condition]:
             yield SERVICE_STARTING.report(f"{node} is still starting {service}", service)
     for service, quota in status.quotas.items():
         if quota.is_reached:
-            yield QUOTA_REACHED.report(f"{service} is rejecting writes that add data: its quota is reached", service)
+            yield QUOTA_REACHED.report(f"{service} is rejecting writes that add data", service)

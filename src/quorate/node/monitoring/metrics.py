@@ -163,7 +163,7 @@ _BACKUP_GAUGES: Final = MappingProxyType(
         "is_failing": ("backup_failing", "1 if this node's last attempt to list, save or delete backups failed."),
     }
 )
-_SERVICE_METRICS: Final = (
+SERVICE_METRICS: Final = (
     MetricSpec("connections", "connections", "Client connections to this node."),
     MetricSpec("in_flight", "requests_in_flight", "Client requests on this node that are waiting for a response."),
     MetricSpec("sessions", "sessions", "Client sessions in the whole cluster."),
@@ -453,8 +453,11 @@ def _service_metrics(groups: Sequence[GroupStatus], routers: Sequence[RouterStat
     sources = [(_label_values(group.name), "store", {**group.store}) for group in groups]
     sources += [(_label_values(group.name), "frontend", {**group.frontend}) for group in groups]
     # The only group of an unsharded service already includes its router's statistics.
-    sources += [([router.service], "frontend", {**router.frontend}) for router in routers if router.map_version]
-    for metric in _SERVICE_METRICS:
+    names = {group.name for group in groups}
+    sources += [
+        ([router.service], "frontend", {**router.frontend}) for router in routers if router.service not in names
+    ]
+    for metric in SERVICE_METRICS:
         family_type = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
         family = family_type(f"quorate_{metric.name}", metric.help_text, labels=_GROUP_LABELS)
         for labels, _, statistics in sources:

@@ -49,6 +49,7 @@ def configure(cluster: FakeCluster, **settings: object) -> None:
         ("members", Result.FAIL, lambda c: c.statuses[2]["members"][0].update(connected=False)),
         ("members", Result.FAIL, lambda c: c.set_member(2, resyncing=True)),
         ("members", Result.FAIL, lambda c: c.statuses[2].update(disk_hung=True)),
+        ("members", Result.FAIL, lambda c: c.group(2).update(has_applied_read_index=False)),
         ("members", Result.WARN, lambda c: c.statuses[0]["membership"].update(pending_groups={"1": 0})),
         ("configuration", Result.FAIL, lambda c: configure(c, etcd={"max_txn_ops": 1})),
         ("configuration", Result.WARN, lambda c: configure(c, etcd={"quota_bytes": 1 << 20})),
@@ -88,6 +89,14 @@ def test_backup_is_overdue_after_two_intervals(saved_s: tuple[int, ...], is_over
     for node, time_s in enumerate(saved_s):
         cluster.statuses[node]["backup"] = {"destination": "/backups", "interval_s": 100, "last_success_s": time_s}
     assert problems(cluster) == ({"members": Result.WARN} if is_overdue else {})
+
+
+@pytest.mark.parametrize(("reporter", "peer"), [(1, 2), (2, 1)])
+def test_broken_link_between_followers_is_a_warning(reporter: int, peer: int) -> None:
+    cluster = FakeCluster()
+    cluster.statuses[reporter]["members"][peer]["connected"] = False
+    [finding] = run_checks(cluster.survey(), {}, now_s=0)[0].findings
+    assert (finding.result, finding.message) == (Result.WARN, "the link between node 1 and node 2 is broken")
 
 
 def test_own_certificate_is_checked() -> None:

@@ -41,6 +41,7 @@ def test_status_lists_only_core_nodes_and_unhealthy_data_nodes(cluster: FakeClus
 def test_loss_of_many_nodes_is_reported_briefly(cluster: FakeCluster) -> None:
     for node in range(70, 100):
         del cluster.statuses[node]
+        cluster.set_member(node, connected=False)
     survey = cluster.survey()
     assert "and 29 similar warnings" in format_status(survey.view)
     messages = [finding.message for check in run_checks(survey, {}, now_s=0) for finding in check.findings]

@@ -196,6 +196,33 @@ def test_nodes_with_other_tls_settings_leave_the_quorum_unknown(error: type[Exce
     assert json.loads(as_json.output)["quorum"] is (False if leader is None else None)
 
 
+@pytest.mark.parametrize("command", ["status", "doctor", "doctor --can-stop 0", "leader list", "member list"])
+def test_minority_side_does_not_claim_that_there_is_no_leader(command: str) -> None:
+    timeouts = []
+
+    async def fetch(address: Address, credentials: Credentials, timeout_s: float) -> StatusResponse:
+        if str(address) != admins[0]:
+            timeouts.append(address)
+            raise UnreachableError("no response within 2 s")
+        return await fetch_status(address, credentials, timeout_s)
+
+    def status(node: int, admins: list[str]) -> Any:
+        body = make_node_status(node, admins, leader=None)
+        body["groups"][0]["has_applied_read_index"] = False  # This makes `doctor` query again.
+        for member in body["members"][1:]:
+            member["connected"] = False
+        return body
+
+    with (
+        fake_cluster(status) as admins,
+        patch("quorate.cli.common.cluster_status.fetch_status", fetch),
+        patch("quorate.cli.doctor.survey.LAG_SAMPLE_INTERVAL_S", 0),
+    ):
+        output = CliRunner().invoke(main, [*command.split(), "--endpoint", admins[0]]).output
+    assert "not reachable from here" in output and "no leader" not in output
+    assert len(timeouts) == 2, "the command waits only once for each silent node"
+
+
 def test_a_leader_cut_off_from_its_followers_is_no_quorum() -> None:
     def status(node: int, admins: list[str]) -> Any:
         return make_node_status(node, admins) if node == 0 else make_node_status(node, admins, leader=None, term=4)

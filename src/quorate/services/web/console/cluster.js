@@ -68,32 +68,39 @@ function runningSchemas() {
 
 // --- health summary --------------------------------------------------------------------------------
 
+/** The conditions whose cause one node cannot see. `findProblems` reports them by comparing the nodes. */
+const ONE_SIDED_CODES = ["no_leader", "peer_unreachable"];
+
+/** Return the conditions that a node reports. One without a translation is shown in the node's own words. */
 function problemsOf(node, report) {
-  const problems = [];
-  if (report.disk_hung) problems.push(["bad", t("trouble.hung", { node })]);
-  if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
-  for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
-  if (schemasOf(report)?.refusal) problems.push(["bad", t("trouble.refused", { node })]);
-  if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
-  for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: nameOf(group) })]);
-  return problems;
+  return report.conditions
+    .filter(({ code, severity }) => severity !== "info" && !ONE_SIDED_CODES.includes(code))
+    .map(({ code, severity, subject, message }) => {
+      const key = `condition.${code}`;
+      const text = t(key, { node, subject, why: message.slice(message.indexOf(": ") + 2) });
+      return [severity === "critical" ? "bad" : "warn", text === key ? message : text];
+    });
 }
 
 function findProblems() {
   const members = localReport().members;
   const problems = unreachableProblems("bad", members.map((member) => member.node).filter((node) => !state.reports[node]));
-  for (const member of members) {
-    if (state.reports[member.node] && member.resyncing) problems.push(["warn", t("trouble.refilling", { node: member.node })]);
-  }
+  const voters = members.filter((member) => member.voter);
+  const isCutOff = voters.filter((member) => !state.reports[member.node]).length * 2 > voters.length;
   for (const service of services()) {
-    const leaderless = groupNames(service).filter((name) => !leaderOf(name));
-    if (leaderless.length > 1) problems.push(["bad", t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) })]);
+    const leaderless = groupNames(service).filter((name) => !leaderOf(name) && replicasOf(name).every((replica) => replica.reported_leader === null));
+    if (leaderless.length && isCutOff) problems.push(["bad", t("trouble.cut-off", { service })]);
+    else if (leaderless.length > 1) problems.push(["bad", t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) })]);
     else if (leaderless.length) problems.push(["bad", t("trouble.leaderless", { service: leaderless[0] })]);
   }
   for (const [node, report] of Object.entries(state.reports)) problems.push(...problemsOf(node, report));
+  if (members.every((member) => state.reports[member.node])) {
+    const nodes = Object.keys(state.reports).filter((node) => state.reports[node].conditions.some(({ code }) => code === "peer_unreachable"));
+    if (nodes.length) problems.push(["warn", t("trouble.links", { nodes: list(nodes) })]);
+  }
   const running = runningSchemas();
   if (running.length > 1) problems.push(["warn", t("trouble.rollout", { schema: running.at(-1).number, done: running.at(-1).nodes.length, all: members.length })]);
-  return problems;
+  return [...new Map(problems.map((problem) => [problem[1], problem])).values()]; // Several nodes may report the same.
 }
 
 function summary() {
