@@ -94,7 +94,7 @@ def test_node_whose_listener_opened_without_a_leader_is_ready_only_after_a_read_
     replica = node.groups()[0]
     cluster.wait_for(lambda: all(each.opened.is_set() for each in node.groups()) or None)
     for peer in (0, 1):  # The node hears from the leader at least one round trip before it gets a read index.
-        cluster.simulation.network.link(node_host(2), node_host(peer)).base_delay_s = (0.1, 0.1)
+        cluster.simulation.network.link(node_host(2), node_host(peer)).delay_s = (0.1, 0.1)
     set_links(cluster, 2, [0, 1], is_cut=False)
     cluster.wait_for(lambda: replica.leadership.leader)
     assert "catching_up" in obstacles(node.status())
