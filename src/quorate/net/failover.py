@@ -241,12 +241,8 @@ class Failover(Generic[N]):
         self._on_current_changed()
 
     @property
-    def has_tried_all(self) -> bool:
-        """Whether every node has responded or failed at least once."""
-        return all(node.health is not Health.UNKNOWN for node in self.nodes)
-
-    @property
     def have_all_failed(self) -> bool:
+        """Whether every node has been tried, and none responds."""
         return all(node.health is Health.FAILED for node in self.nodes)
 
     def describe(self, request_problems: Mapping[N, str] | None = None) -> str:
@@ -263,7 +259,7 @@ class Failover(Generic[N]):
     def probe(self, node: N) -> asyncio.Task[None]:
         """Start to update a node's health, or return its probe in flight. Wait for the task with `asyncio.wait`."""
         task = self._probes.get(node)
-        if task is None:
+        if task is None or task.done():
             node.has_unanswered_attempt = False
             node.ticks_since_probe = node.silent_ticks = 0
             task = self._probes[node] = asyncio.create_task(self._run_probe(node))
@@ -301,7 +297,7 @@ class Failover(Generic[N]):
                 node.has_unanswered_attempt = False  # The search probes this node, after the others.
             elif _is_probe_due(node, previous_tick_s):
                 self.probe(node)
-            if node.attempts or node.has_unanswered_attempt or node in self._probes or self._search_task is not None:
+            if node.attempts or node.has_unanswered_attempt or node in self._probes or self._is_searching():
                 self._start_timer()
             elif node is not self.current:
                 node.on_unused()
@@ -370,8 +366,11 @@ class Failover(Generic[N]):
     def start_search(self) -> None:
         """Look for a better node in the background, unless `current` is healthy."""
         is_needed = self.current is None or self.current.health is not Health.HEALTHY
-        if is_needed and self._search_task is None and not self.is_closed:
+        if is_needed and not self._is_searching() and not self.is_closed:
             self._search_task = asyncio.create_task(self._search())
+
+    def _is_searching(self) -> bool:
+        return self._search_task is not None and not self._search_task.done()
 
     async def _search(self) -> None:
         """Probe all nodes in turn while the client is in use. This is cancelled as soon as `current` is healthy."""
@@ -387,7 +386,6 @@ class Failover(Generic[N]):
                     await asyncio.wait([self.probe(node)], timeout=STAGGER_S)
             await backoff.sleep()
             if not self._waiters and not any(node.attempts for node in self.nodes):
-                self._search_task = None
                 return
 
     def _wake_waiters(self) -> None:
@@ -401,5 +399,5 @@ def _is_probe_due(node: Node, previous_tick_s: float) -> bool:
         return False
     is_stream_due = node.ticks_since_probe >= STREAM_PROBE_TICKS
     return node.has_unanswered_attempt or any(
-        attempt.started_s <= previous_tick_s and (is_stream_due or not attempt.is_stream) for attempt in node.attempts
+        is_stream_due if attempt.is_stream else attempt.started_s <= previous_tick_s for attempt in node.attempts
     )

@@ -86,7 +86,7 @@ MUTANTS: Final = (
         "A waiter that gives up blocks no other: a failed deletion of its claim is not retried",
         Change(
             _WAIT_QUEUE,
-            "await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REJECTED_RETRY_DELAY_S)",
+            "await asyncio.sleep(backoff.next_delay_s() if error.is_transient else REJECTED_RETRY_DELAY_S)",
             "return",
         ),
         check="liveness",

@@ -258,6 +258,7 @@ async def _connect_and_run(
 
     from quorate import errors
     from quorate.client.concurrency.cancel_scope import CancelScope
+    from quorate.net.failover import STAGGER_S
 
     async with cluster.open(recipes=recipes) as store:
         connect_scope = CancelScope(cluster.unreachable_error)
@@ -267,7 +268,8 @@ async def _connect_and_run(
             if not store.server:
                 connect_scope.interrupt()
 
-        asyncio.get_running_loop().call_later(CONNECT_TIMEOUT_S, check_connected)
+        last_attempt_s = STAGGER_S * (cluster.url or "").count(",")
+        asyncio.get_running_loop().call_later(last_attempt_s + CONNECT_TIMEOUT_S, check_connected)
         try:
             with connect_scope:
                 return await operation(store)

@@ -1,8 +1,7 @@
 """A low-level asyncio etcd v3 client that fails over, resumes watches and never resends a write that may have run.
 
-The client is connected to one member at a time. It fails over to the next member when the connection is lost, or when
-the member stops responding or reports that it is unavailable. Watches resume automatically without losing events. A
-call that is made while disconnected waits for a connection until its timeout expires.
+The client uses one member at a time, which `quorate.net.failover` chooses. Watches resume automatically without losing
+events. A call that is made while no member responds waits for one until its timeout expires.
 
 A request is retried only if it was definitely not executed, for example because the member had no leader, or if it is
 sent through `read`. Otherwise a lost response raises `OutcomeUnknown`, because only the caller knows whether a retry is
@@ -17,8 +16,10 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -30,10 +31,15 @@ from quorate.client.etcd.errors import (
     OutcomeUnknown,
     Unavailable,
     error_for,
+    is_member_failure,
+    is_no_leader,
+    is_outage,
     not_executed_error,
-    should_fail_over,
 )
+from quorate.client.etcd.member import Member
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
+from quorate.common.backoff import Backoff
+from quorate.net.failover import AbandonedError, Failover, Health
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError, NotSentError
 from quorate.net.wire.etcd.errors import EtcdError
@@ -71,20 +77,15 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 LOG: Final = logging.getLogger("quorate.client.etcd")
 
-CONNECT_TIMEOUT_S: Final = 2.0
-DRAIN_TIMEOUT_S: Final = 1.0
-"""How long in-flight calls may take to finish on a connection that the client is leaving."""
-RETRY_DELAY_MS: Final = 100
-"""Delay between passes over the members, and before a stream is reopened. Jitter of up to the same length is added."""
-ELECTION_WAIT_S: Final = 0.5
-"""How long a call retries on a member without a leader before it tries the next member.  Most elections are over by
-then, so they do not make every client reconnect."""
-NO_LEADER_DELAY_S: Final = 0.05
-READ_RETRY_DELAY_S: Final = 0.02
-"""Keeps the client from flooding a server that fails every read at once."""
+LOGIN_TIMEOUT_S: Final = 2.0
+MAX_UNSERVED_S: Final = 5.0
+"""A member that passes its probes is left nevertheless once all its calls have failed for this long."""
+WATCH_CHECK_INTERVAL_S: Final = 5.0
+"""The client stops probing at most this long after its last watch has ended."""
 RETRY_BUDGET_RATIO: Final = 0.9
 """Retries stop after this fraction of the timeout. A later retry could time out and make a known outcome unknown."""
-NOT_TRIED: Final = "no connection has been attempted yet"
+_REPEAT_DEADLINE_S: Final[ContextVar[float | None]] = ContextVar("repeat_deadline_s", default=None)
+"""Passes the deadline of `EtcdClient.send_repeatable` to `EtcdClient.call`, through methods such as `txn`."""
 
 KEEP_ALIVE_PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 
@@ -149,34 +150,11 @@ class KeepAliveStream:
                 future.set_exception(OutcomeUnknown(f"keep-alive of lease {lease:x}: the connection was lost"))
 
 
-class _Connection:
-    """The etcd client's gRPC channel to one cluster member, with the state that is needed to close it gracefully."""
+class _Connection(NamedTuple):
+    """A channel on which the client has logged in, and its member."""
 
-    def __init__(self, channel: Channel, member: str) -> None:
-        self.channel = channel
-        self.member = member
-        self.dropped = asyncio.Event()
-        """Set when the connection must no longer be used for new calls."""
-        self.should_abort = False
-        """Whether in-flight calls are aborted instead of being allowed to finish."""
-        self.in_flight = 0
-        """The number of unary calls in flight."""
-        self.should_drain = False
-        """Set if the member has no leader but still responds, so that in-flight calls receive their own rejections."""
-
-    async def unary(self, path: str, message: bytes, timeout_s: float, metadata: Sequence[tuple[str, str]]) -> bytes:
-        self.in_flight += 1
-        try:
-            return await self.channel.unary(path, message, timeout_s, metadata)
-        finally:
-            self.in_flight -= 1
-
-    async def drain(self) -> None:
-        """Wait briefly for the calls in flight.  Closing the connection would make their outcome unknown."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + DRAIN_TIMEOUT_S
-        while self.in_flight and loop.time() < deadline_s:  # noqa: ASYNC110 (an event would cost every call)
-            await asyncio.sleep(NO_LEADER_DELAY_S / 10)
+    member: Member
+    channel: Channel
 
 
 class EtcdClient:
@@ -218,7 +196,7 @@ class EtcdClient:
             user: The name of an etcd user, or empty for no authentication.
             password: The user's password.
             first_connect_timeout_s: Seconds that a call waits if the client has never been connected. A short value
-                reports a wrong address quickly.
+                reports a wrong address quickly. The call waits longer until every address has been tried.
             find_leader: If false, a member without a leader may hold a request, and its rejection is not retried.
 
         Raises:
@@ -226,13 +204,14 @@ class EtcdClient:
         """
         if not endpoints:
             raise ValueError("endpoints: expected at least one host:port")
-        self._members = [_parse_endpoint(endpoint) for endpoint in endpoints]
+        members = [Member(endpoint, tls) for endpoint in endpoints]
+        first = random.randrange(0, len(members))  # Clients spread over the members.
+        self.failover: Final = Failover(members[first:] + members[:first], random, LOG)
+        """Chooses the member, and describes the members that were tried."""
         self._random = random
         self._timeout_s = timeout_s
         self._first_connect_timeout_s = first_connect_timeout_s
         self._find_leader = find_leader
-        self._election_wait_s = min(ELECTION_WAIT_S, timeout_s / (2 * len(self._members)))
-        self._tls = tls
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
         self._authenticator = Authenticator(user, password) if user else None
@@ -243,7 +222,6 @@ class EtcdClient:
         self._watches = WatchStream(self._authenticator)
         self._keep_alives = KeepAliveStream()
         self._connection: _Connection | None = None
-        self._disconnect_reason = NOT_TRIED
         self._connection_ready = asyncio.Event()
         """Set while the client is connected, and when it is closed."""
         self._may_connect = asyncio.Event()
@@ -256,9 +234,9 @@ class EtcdClient:
         """Whether the client is connected, so that a call can be sent immediately."""
         return self._connection is not None
 
-    def connection_error(self) -> str:
-        """Return why no server is connected, or "" if one is connected or the first attempt is still running."""
-        return "" if self._connection is not None or self._disconnect_reason == NOT_TRIED else self._disconnect_reason
+    def backoff(self) -> Backoff:
+        """Return the delays for a loop that repeats a request of this client."""
+        return Backoff(0.02, 0.2, self._random)
 
     # --- lifecycle -------------------------------------------------------------------------------------
 
@@ -271,13 +249,14 @@ class EtcdClient:
     async def close(self) -> None:
         """Close the connection and end all watches. In-flight calls raise `OutcomeUnknown`."""
         self._closed = True
-        if self._connection is not None:
-            self._connection.should_abort = True
         self._watches.close()
-        self._connection_ready.set()  # wake the calls that are waiting for a connection
+        self._set_connection(None)
         if self._task is not None:
             self._task.cancel()
-            await asyncio.wait([self._task])
+            tasks = [self._task, *self.failover.close()]
+            for member in self.failover.nodes:
+                member.on_unused()
+            await asyncio.wait(tasks)
 
     async def __aenter__(self) -> EtcdClient:
         self.start()
@@ -288,13 +267,19 @@ class EtcdClient:
 
     def drop_connection(self) -> None:
         """Abort the current connection and fail over to the next member."""
-        if self._connection is not None:
-            self._connection.should_abort = True
-            self._fail_over(self._connection, "the caller dropped the connection")
+        if (connection := self._connection) is not None:
+            self._report_failure(connection, "the caller dropped the connection")
+            connection.channel.abort()
 
-    def has_received_since(self, since_s: float) -> bool:
-        """Return whether any data has arrived from the current member after the loop time `since_s`."""
-        return self._connection is not None and self._connection.channel.last_received_s > since_s
+    def leave_member(self, reason: str, unless_active_since_s: float = inf) -> None:
+        """Look for another member now, for a caller that cannot wait for the probes. Writes in flight continue.
+
+        This does nothing during an election, or if the member has sent data after the given loop time.
+        """
+        if (connection := self._connection) is not None:
+            member = connection.member
+            if member.health is Health.HEALTHY and member.last_received_s <= unless_active_since_s:
+                self._report_failure(connection, reason)
 
     def suspend(self) -> None:
         """Abort the connection and stay disconnected until `resume`, to imitate a paused process. New calls wait."""
@@ -331,16 +316,30 @@ class EtcdClient:
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
+        backoff = None
         while True:
             try:
-                return await send(request)
+                return await self.send_repeatable(send, request, deadline_s)
             except OutcomeUnknown as error:
                 if not error.is_transient:
                     raise
                 if loop.time() >= deadline_s:
                     # A read has no effect, so there is no outcome to be unsure about.
                     raise Unavailable(str(error), error.error) from error
-            await asyncio.sleep(READ_RETRY_DELAY_S)
+            backoff = backoff or self.backoff()
+            await backoff.sleep(deadline_s)
+
+    async def send_repeatable(self, send: Callable[[Q], Coroutine[Any, Any, R]], request: Q, deadline_s: float) -> R:
+        """Return the result of `send(request)`, for a caller that repeats the request after `OutcomeUnknown`.
+
+        The call ends as soon as the client fails over, and at the latest at the loop time `deadline_s`.
+        """
+        token = _REPEAT_DEADLINE_S.set(deadline_s)
+        try:
+            return await send(request)
+        finally:
+            with suppress(ValueError):  # The garbage collector closes a coroutine in an unrelated context.
+                _REPEAT_DEADLINE_S.reset(token)
 
     def compact(self, request: CompactionRequest) -> Coroutine[Any, Any, CompactionResponse]:
         """Discard the history before a revision."""
@@ -388,13 +387,14 @@ class EtcdClient:
         Raises:
             OutcomeUnknown: No response arrived.
         """
-        self.start()
+        operation = f"keep-alive of lease {lease:x}"
         try:
             async with asyncio.timeout(self._timeout_s):
-                return await self._keep_alives.send(lease)
-        except TimeoutError:
-            self._fail_over_current("a keep-alive timed out")
-            raise OutcomeUnknown(f"keep-alive of lease {lease:x}: no response within {self._timeout_s:g} s") from None
+                connection = self._connection or await self._wait_for_connection(operation)
+                with self.failover.attempt(connection.member, can_repeat=True):
+                    return await self._keep_alives.send(lease)
+        except (TimeoutError, AbandonedError):
+            raise OutcomeUnknown(f"{operation}: no response; {self.failover.describe()}") from None
 
     # --- requests ----------------------------------------------------------------------------
 
@@ -412,193 +412,209 @@ class EtcdClient:
         """
         message = request.SerializeToString()
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._timeout_s
-        # Calls that do not have to wait all use the same timeout, so their headers are identical and can be cached.
-        remaining_s = self._timeout_s
-        metadata = REQUIRE_LEADER if self._find_leader and _needs_leader(method, request) else ()
+        now_s, repeat_deadline_s = loop.time(), _REPEAT_DEADLINE_S.get()
+        deadline_s = min(now_s + self._timeout_s, repeat_deadline_s or inf)
         retry_deadline_s = deadline_s - (1 - RETRY_BUDGET_RATIO) * self._timeout_s
-        leaderless_connection: _Connection | None = None
-        fail_over_at_s = inf
-        while True:
-            connection = self._connection
-            if connection is None:
-                connection = await self._wait_for_connection(
-                    method, deadline_s if leaderless_connection is None else retry_deadline_s
-                )
-                remaining_s = max(deadline_s - loop.time(), 0.0)
-            sent_metadata = connection.channel.metadata if self._authenticator else ()
+        can_repeat = repeat_deadline_s is not None or method == "KV/Range"
+        needs_leader = self._find_leader and _needs_leader(method, request)
+        rejection: GrpcError | None = None
+        backoff = None
+        while now_s < retry_deadline_s:
+            if (connection := self._connection) is None:
+                await self._wait_until_connected(method, retry_deadline_s)
+                now_s = loop.time()
+                continue
+            member, channel = connection
+            sent_metadata = channel.metadata if self._authenticator else ()
+            # Calls that did not have to wait all use the same timeout, so their headers can be cached.
+            timeout_s = self._timeout_s if deadline_s - now_s > self._timeout_s - 0.01 else deadline_s - now_s
+            member.request_bytes += len(message)
             try:
-                return response_type.FromString(
-                    await connection.unary(f"/etcdserverpb.{method}", message, remaining_s, metadata)
-                )
-            except NotSentError as error:
-                # A retry is safe, because no server has processed the request.
-                if loop.time() >= deadline_s:
-                    raise error_for(error, method) from error
-                if connection.channel.is_connected:
-                    await asyncio.sleep(self._retry_delay_s())
-                else:
-                    self._fail_over(connection, error.message)
-                remaining_s = max(deadline_s - loop.time(), 0.0)
+                with self.failover.attempt(member, can_repeat=can_repeat, needs_leader=needs_leader):
+                    response = await channel.unary(
+                        f"/etcdserverpb.{method}", message, timeout_s, REQUIRE_LEADER if needs_leader else ()
+                    )
+                member.unserved_since_s = inf
+                return response_type.FromString(response)
             except GrpcError as error:
-                if self._authenticator is not None and is_token_error(error):
-                    await self._renew_token(self._authenticator, connection, sent_metadata, method, deadline_s)
-                    remaining_s = max(deadline_s - loop.time(), 0.0)
-                    continue
-                if metadata and _is_no_leader(error):
-                    if connection is not leaderless_connection:
-                        leaderless_connection, fail_over_at_s = connection, loop.time() + self._election_wait_s
-                    await self._wait_for_leader(connection, min(fail_over_at_s, retry_deadline_s))
-                    if loop.time() >= retry_deadline_s:
-                        raise error_for(error, method) from error
-                    remaining_s = deadline_s - loop.time()
-                    continue
-                if should_fail_over(error):
-                    self._fail_over(connection, error.message)
-                if error.message.startswith(f"grpc: received message larger than max ({len(message)} vs. "):
-                    # The size matches the request, so the server rejected it. This client reports an oversized response
-                    # with the same words.
-                    raise NotExecuted(f"{method}: {error.message}", EtcdError.REQUEST_TOO_LARGE) from error
-                raise error_for(error, method) from error
-            except DecodeError as error:
-                raise OutcomeUnknown(f"{method}: {error}") from error
+                rejection = error
+            except (AbandonedError, DecodeError) as error:
+                raise OutcomeUnknown(f"{method}: {member.name}: {error}") from error
+            except asyncio.CancelledError:
+                self._on_unserved(connection, now_s)
+                raise
+            finally:
+                member.request_bytes -= len(message)
+            self._on_error(connection, rejection, now_s)
+            if self._authenticator is not None and is_token_error(rejection):
+                await self._renew_token(connection, sent_metadata, method, deadline_s - loop.time())
+            elif not isinstance(rejection, NotSentError) and not (needs_leader and is_no_leader(rejection)):
+                raise self._convert_error(rejection, method, len(message)) from rejection
+            # A retry is safe, because no member has executed the request.
+            backoff = backoff or self.backoff()
+            await backoff.sleep(retry_deadline_s)
+            now_s = loop.time()
+        await asyncio.sleep(deadline_s - now_s)
+        raise self._unavailable_error(method, rejection) from rejection
 
-    async def _wait_for_leader(self, connection: _Connection, fail_over_at_s: float) -> None:
-        """Pause before a retry on a member that has no leader, and fail over once `fail_over_at_s` has passed."""
-        loop = asyncio.get_running_loop()
-        await asyncio.sleep(min(NO_LEADER_DELAY_S, max(fail_over_at_s - loop.time(), 0.0)))
-        if loop.time() >= fail_over_at_s:
-            connection.should_drain = True
-            self._fail_over(connection, f"{connection.member} has no leader")
+    def _convert_error(self, error: GrpcError, method: str, request_bytes: int) -> EtcdClientError:
+        if error.message.startswith(f"grpc: received message larger than max ({request_bytes} vs. "):
+            # The size matches the request, so the server rejected it. This client reports an oversized response with
+            # the same words.
+            return NotExecuted(f"{method}: {error.message}", EtcdError.REQUEST_TOO_LARGE)
+        result = error_for(error, method)
+        return type(result)(f"{result}; {self.failover.describe()}", result.error) if is_outage(error) else result
+
+    def _unavailable_error(self, operation: str, rejection: GrpcError | None = None) -> Unavailable:
+        tried = self.failover.describe()
+        if rejection is not None and is_outage(rejection):
+            return Unavailable(f"{operation}: {rejection.message}; {tried}", error_for(rejection, operation).error)
+        if self.connections or self._first_connect_timeout_s == inf:
+            return Unavailable(f"{operation}: not served within {self._timeout_s:g} s; {tried}")
+        return Unavailable(
+            f"no server is reachable: {tried}. Check the address and that the cluster is running. `quorate up` starts "
+            "one on this machine"
+        )
 
     async def _renew_token(
-        self,
-        authenticator: Authenticator,
-        connection: _Connection,
-        rejected_metadata: tuple[tuple[str, str], ...],
-        operation: str,
-        deadline_s: float,
+        self, connection: _Connection, rejected_metadata: tuple[tuple[str, str], ...], operation: str, timeout_s: float
     ) -> None:
-        """Log in again. A failure raises `NotExecuted`, because the call that needed the token was rejected."""
-        loop = asyncio.get_running_loop()
-        try:
-            await authenticator.log_in(connection.channel, rejected_metadata, max(deadline_s - loop.time(), 0.0))
-        except GrpcError as error:
-            if should_fail_over(error):
-                self._fail_over(connection, error.message)
-                if self._find_leader and _is_no_leader(error) and loop.time() < deadline_s:
-                    return  # the call is retried on the next member
+        """Log in again. A refusal raises `NotExecuted`, because the call that needed the token was rejected."""
+        error = await self._log_in(connection, rejected_metadata, max(timeout_s, 0.0))
+        if error is not None and not (self._find_leader and is_outage(error)):
             raise not_executed_error(
                 f"{operation}: cannot obtain an auth token: {error.message}", error_for(error, operation).error
             ) from error
 
-    async def _wait_for_connection(self, operation: str, deadline_s: float) -> _Connection:
-        """Return the connection as soon as there is one. Raises `Unavailable` at the deadline."""
-        self.start()
-        if not self.connections:
-            deadline_s = min(deadline_s, asyncio.get_running_loop().time() + self._first_connect_timeout_s)
+    async def _wait_until_connected(self, operation: str, deadline_s: float) -> None:
+        """Wait for a connection or the deadline. A new client raises `Unavailable` once every address has failed."""
+        now_s = asyncio.get_running_loop().time()
+        limit_s = deadline_s if self.connections else min(deadline_s, now_s + self._first_connect_timeout_s)
         try:
-            async with asyncio.timeout_at(deadline_s):
-                while self._connection is None and not self._closed:
-                    await self._connection_ready.wait()
+            # Some event loops round a shorter timeout down to zero.
+            async with asyncio.timeout(max(limit_s - now_s, 0.001)):
+                await self._wait_for_connection(operation)
         except TimeoutError:
-            if not self.connections and self._first_connect_timeout_s < inf:
-                raise Unavailable(
-                    f"no server is reachable: {self._disconnect_reason}. Check the address and that the cluster is "
-                    "running. `quorate up` starts one on this machine"
-                ) from None
-            raise Unavailable(
-                f"{operation}: no connection within {self._timeout_s:g} s: {self._disconnect_reason}"
-            ) from None
-        if self._closed or self._connection is None:
-            raise EtcdClientClosed(f"{operation}: the client is closed")
+            if limit_s < deadline_s and not self.connections and self.failover.have_all_failed:
+                raise self._unavailable_error(operation) from None
+
+    async def _wait_for_connection(self, operation: str) -> _Connection:
+        self.start()
+        while self._connection is None:
+            if self._closed:
+                raise EtcdClientClosed(f"{operation}: the client is closed")
+            await self._connection_ready.wait()
         return self._connection
 
-    def _fail_over_current(self, reason: str) -> None:
-        if self._connection is not None:
-            self._fail_over(self._connection, reason)
+    # --- reports to `Failover` ---------------------------------------------------------------
 
-    def _fail_over(self, connection: _Connection, reason: str) -> None:
-        """Stop using `connection`, which makes the connection loop move on to the next member."""
-        if not connection.dropped.is_set():
-            LOG.info("disconnecting from %s: %s", connection.member, reason)
-            self._disconnect_reason = reason
-            connection.dropped.set()
-            if self._connection is connection:
-                self._connection = None
-                self._connection_ready.clear()
+    def _on_error(self, connection: _Connection, error: GrpcError, started_s: float = inf) -> None:
+        member, channel = connection
+        if not channel.is_connected or (is_member_failure(error) and not isinstance(error, NotSentError)):
+            self._report_failure(connection, error.message)
+        elif is_outage(error):
+            self._on_unserved(connection, started_s)
+            if is_no_leader(error) and member.health is Health.HEALTHY:
+                self.failover.report_no_leader(member)
+
+    def _on_unserved(self, connection: _Connection, started_s: float) -> None:
+        """Leave a member that knows a leader but serves nothing, for example because it is far behind."""
+        member = connection.member
+        member.unserved_since_s = min(member.unserved_since_s, started_s) if member.health is Health.HEALTHY else inf
+        if asyncio.get_running_loop().time() - member.unserved_since_s >= MAX_UNSERVED_S:
+            self._report_failure(connection, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
+
+    def _report_failure(self, connection: _Connection, problem: str) -> None:
+        member, channel = connection
+        if connection is self._connection:
+            self._set_connection(None)
+        elif channel is not member.channel or self._closed:
+            return
+        if member is self.failover.current and member.health is not Health.FAILED:
+            self.failover.report_failure(member, problem)
 
     # --- connections -------------------------------------------------------------------------
 
-    async def _run(self) -> None:
-        """Connect to the members in round-robin order until the client is closed."""
-        members = _rotate_randomly(self._members, self._random)
-        while True:
-            for host, port in members:
-                await self._may_connect.wait()
-                await self._run_connection(host, port)
-            await asyncio.sleep(self._retry_delay_s())
-
-    def _retry_delay_s(self) -> float:
-        return (RETRY_DELAY_MS + self._random.randrange(0, RETRY_DELAY_MS)) / 1000
-
-    async def _run_connection(self, host: str, port: int) -> None:
-        """Connect to one member, and serve watches and keep-alives until the connection is dropped."""
-        channel = Channel(host, port, self._tls)
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await channel.connect()
-        except (NotSentError, TimeoutError) as error:
-            self._disconnect_reason = str(error) or f"{host}:{port} did not respond"
-            LOG.info("cannot connect to %s:%d: %s", host, port, error)
-            return
-        await self._log_in(channel)
-        if not self._may_connect.is_set():
-            await channel.close()
-            return
-        connection = _Connection(channel, f"{host}:{port}")
-        self.connections += 1
-        self.member = connection.member
+    def _set_connection(self, connection: _Connection | None) -> None:
         self._connection = connection
-        self._connection_ready.set()
-        channel.add_shutdown_callback(lambda: self._fail_over(connection, "the connection was closed"))
-        streams = [
-            asyncio.ensure_future(self._maintain_stream(connection, serve))
-            for serve in (self._watches.serve, self._keep_alives.serve)
+        if connection is not None or self._closed:
+            self._connection_ready.set()
+        else:
+            self._connection_ready.clear()
+
+    async def _run(self) -> None:
+        """Use the member that `Failover` chooses, until the client is closed."""
+        while (member := await self.failover.choose()) is not None:
+            connection = _Connection(member, member.channel)
+            # A failure is ignored here, because the first call will report it.
+            await self._log_in(connection, connection.channel.metadata)
+            await self._may_connect.wait()
+            if self._is_current(connection):
+                await self._serve(connection)
+            self._report_failure(connection, "the connection was closed")
+
+    def _is_current(self, connection: _Connection) -> bool:
+        return connection.member is self.failover.current and connection.channel.is_connected
+
+    async def _serve(self, connection: _Connection) -> None:
+        """Run the streams on a connection, and offer it to calls whenever its member responds."""
+        member, channel = connection
+        self.connections += 1
+        self.member = member.name
+        channel.add_shutdown_callback(lambda: self._report_failure(connection, "the connection was closed"))
+        tasks = [
+            asyncio.create_task(self._maintain_stream(connection, self._watches.serve)),
+            asyncio.create_task(self._maintain_stream(connection, self._keep_alives.serve)),
+            asyncio.create_task(self._monitor_watches(member)),
         ]
         try:
-            await connection.dropped.wait()
-            if connection.should_drain:
-                await connection.drain()
+            while self._is_current(connection) and self._may_connect.is_set():
+                member.unserved_since_s = inf
+                self._set_connection(None if member.health is Health.FAILED else connection)
+                await self.failover.wait_for_change()
         finally:
-            self._fail_over(connection, "the client was closed")
-            for stream in streams:
-                stream.cancel()
-            await asyncio.gather(*streams, return_exceptions=True)
-            await channel.close(0.0 if connection.should_abort else DRAIN_TIMEOUT_S)
+            self._set_connection(None)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _log_in(self, channel: Channel) -> None:
-        """Log in if the client has credentials. A failure is only logged, because the first call will report it."""
+    async def _monitor_watches(self, member: Member) -> None:
+        """Have the member probed while a watch is open. Otherwise, its failure would look like a lack of events."""
+        while True:
+            await self._watches.wait_for_watch()
+            with suppress(AbandonedError), self.failover.attempt(member, can_repeat=True, is_stream=True):
+                await asyncio.sleep(WATCH_CHECK_INTERVAL_S)
+
+    async def _log_in(
+        self,
+        connection: _Connection,
+        rejected_metadata: tuple[tuple[str, str], ...],
+        timeout_s: float = LOGIN_TIMEOUT_S,
+    ) -> GrpcError | None:
+        """Log in if the client has credentials, and return the error of a failed login."""
         if self._authenticator is not None:
             try:
-                await self._authenticator.log_in(channel, channel.metadata, CONNECT_TIMEOUT_S)
+                with suppress(AbandonedError, TimeoutError), self.failover.attempt(connection.member, can_repeat=True):
+                    async with asyncio.timeout(timeout_s):  # This includes the wait for another call's login.
+                        await self._authenticator.log_in(connection.channel, rejected_metadata, timeout_s)
             except GrpcError as error:
                 LOG.info("cannot obtain an auth token: %s", error)
+                self._on_error(connection, error)
+                return error
+        return None
 
     async def _maintain_stream(self, connection: _Connection, serve: Callable[[Channel], Awaitable[None]]) -> None:
-        """Run a stream and reopen it whenever it ends, or fail over if the member is unhealthy."""
-        while True:
+        """Run a stream, and reopen it whenever it ends."""
+        backoff = self.backoff()
+        while connection.channel.is_connected:
             try:
                 await serve(connection.channel)
             except GrpcError as error:
-                if should_fail_over(error):
-                    connection.should_drain |= self._find_leader and _is_no_leader(error)
-                    self._fail_over(connection, error.message)
-                    return
-                LOG.info("a stream to %s ended: %s", connection.member, error)
+                LOG.info("a stream to %s ended: %s", connection.member.name, error)
+                self._on_error(connection, error)
                 if is_token_error(error):
-                    await self._log_in(connection.channel)
-            await asyncio.sleep(self._retry_delay_s())
+                    await self._log_in(connection, connection.channel.metadata)
+            await backoff.sleep()
 
 
 def _needs_leader(method: str, request: Message) -> bool:
@@ -608,28 +624,11 @@ def _needs_leader(method: str, request: Message) -> bool:
     return method.startswith(("KV/", "Lease/", "Auth/"))
 
 
-def _is_no_leader(error: GrpcError) -> bool:
-    return (error.code, error.message) == EtcdError.NO_LEADER.value
-
-
 def _report_crash(task: asyncio.Task[None]) -> None:
     """Report a crash of the connection loop immediately. The loop should only ever end by cancellation."""
     error = None if task.cancelled() else task.exception()
     if error is not None:
         task.get_loop().call_exception_handler({"message": "the etcd client failed", "exception": error, "task": task})
-
-
-def _parse_endpoint(endpoint: str) -> tuple[str, int]:
-    host, _, port = endpoint.rpartition(":")
-    if not host or not port.isdigit():
-        raise ValueError(f"endpoint {endpoint!r}: expected host:port")
-    return host.strip("[]"), int(port)
-
-
-def _rotate_randomly(members: Sequence[tuple[str, int]], random: RandomSource) -> list[tuple[str, int]]:
-    """Rotate the list by a random offset, so that clients spread over the members."""
-    start = random.randrange(0, len(members))
-    return [*members[start:], *members[:start]]
 
 
 __all__ = ["EtcdClient", "EtcdClientClosed", "EtcdClientError", "NotExecuted", "OutcomeUnknown", "Watch"]

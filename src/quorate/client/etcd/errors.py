@@ -35,7 +35,7 @@ class EtcdClientError(errors.QuorateError):
     @property
     def is_transient(self) -> bool:
         """Whether a retry may succeed, because no member was reachable or the member was temporarily unavailable."""
-        return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _FAILOVER_CODES
+        return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _OUTAGE_CODES
 
 
 class NotExecuted(EtcdClientError, errors.Refused):
@@ -81,7 +81,17 @@ AMBIGUOUS_ERRORS: Final = frozenset(
 )
 """Errors that a member can return after it has proposed the request. All other etcd errors are rejections."""
 _BY_STATUS: Final[Mapping[tuple[Code, str], EtcdError]] = MappingProxyType({error.value: error for error in EtcdError})
-_FAILOVER_CODES: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
+_OUTAGE_CODES: Final = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED})
+_CLUSTER_ERRORS: Final = frozenset(
+    {
+        EtcdError.NO_LEADER,
+        EtcdError.LEADER_CHANGED,
+        EtcdError.TIMEOUT_LEADER_FAILED,
+        EtcdError.TIMEOUT_CONNECTION_LOST,
+        EtcdError.UNHEALTHY,
+    }
+)
+"""Errors that a healthy member returns when another one fails."""
 _PERMANENT_CODES: Final = frozenset(
     {Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED}
 )
@@ -103,6 +113,15 @@ def not_executed_error(message: str, error: EtcdError | None) -> NotExecuted:
     return Unavailable(message, error) if rejection.is_transient else rejection
 
 
-def should_fail_over(error: GrpcError) -> bool:
-    """Return whether the error suggests that this member is unhealthy, so that the client should try another."""
-    return error.code in _FAILOVER_CODES
+def is_outage(error: GrpcError) -> bool:
+    """Return whether the request failed because of the member, the cluster or the network."""
+    return error.code in _OUTAGE_CODES
+
+
+def is_member_failure(error: GrpcError) -> bool:
+    """Return whether the connection was lost, or the member itself reports that it cannot serve."""
+    return error.code is Code.UNAVAILABLE and _BY_STATUS.get((error.code, error.message)) not in _CLUSTER_ERRORS
+
+
+def is_no_leader(error: GrpcError) -> bool:
+    return (error.code, error.message) == EtcdError.NO_LEADER.value

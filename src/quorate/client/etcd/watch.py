@@ -159,6 +159,12 @@ class WatchStream:
         if self._stream is not None:
             self._stream.send(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 
+    async def wait_for_watch(self) -> None:
+        """Wait until at least one watch is open."""
+        while not self._watches_by_id:
+            self._has_watches.clear()
+            await self._has_watches.wait()
+
     async def serve(self, channel: Channel) -> None:
         """Open the stream once there is a watch, and run it until it ends. Raises `GrpcError`."""
         await self._has_watches.wait()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from typing import Self
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Change, Entry, decode_key, prefix_range_end
-from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.client.shared.watch_recovery import CheckedWatch
 from quorate.errors import Refused, Unavailable
 from quorate.net.wire.etcd.etcd_pb2 import Event, WatchCreateRequest
@@ -48,13 +48,14 @@ class AsyncWatch:
         """
         operation = f"watch {decode_key(self._request.key)!r}"
         try:
-            async with wait_deadline(self._context.settings.timeout_s, operation, self._context.etcd.connection_error):
+            async with asyncio.timeout(self._context.settings.timeout_s):
                 while not self._created:
                     await self._receive()
-        except Unavailable:
+        except TimeoutError:
             await self.close()
             self._watch = None  # so that `open` can be retried
-            raise
+            tried = self._context.etcd.failover.describe()
+            raise Unavailable(f"cannot {operation}: the cluster is unavailable; {tried}") from None
 
     async def __aenter__(self) -> Self:
         await self.open()

@@ -39,7 +39,6 @@ MAX_GROUP_KEYS: Final = 100
 """The maximum number of keys that one atomic group of new jobs writes. A job's ID has two digits for its position."""
 TAKE_BATCH_SIZE: Final = 16
 MAX_CANDIDATES: Final = 16
-RETRY_DELAY_S: Final = 0.1
 POLL_INTERVAL_S: Final = 1.0
 """How often a queue is checked for jobs whose workers have died."""
 
@@ -135,16 +134,12 @@ class JobProducer:
 
     async def _read_revision(self) -> int:
         """Return the store's current revision. Raises `Refused` if it cannot be read within the client's timeout."""
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._context.settings.timeout_s
-        while True:
-            try:
-                return (await self._context.etcd.range(RangeRequest(key=self._root))).header.revision
-            except EtcdClientError as error:
-                if not error.is_transient or loop.time() >= deadline_s:
-                    error_type = Unavailable if error.is_transient else Refused
-                    raise error_type(f"the job was not added: {error}") from error
-            await asyncio.sleep(RETRY_DELAY_S)
+        etcd = self._context.etcd
+        try:
+            return (await etcd.read(etcd.range, RangeRequest(key=self._root))).header.revision
+        except EtcdClientError as error:
+            error_type = Unavailable if error.is_transient else Refused
+            raise error_type(f"the job was not added: {error}") from error
 
 
 class JobConsumer:
@@ -181,6 +176,7 @@ class JobConsumer:
             self._context.tasks.spawn(result.requeue())
 
     async def _take_batch(self, first_waiter_flags: Sequence[bool]) -> Sequence[TakeResult]:
+        backoff = self._context.etcd.backoff()
         while True:
             try:
                 await self._recover_orphans(1 if any(first_waiter_flags) else self._worker_count)
@@ -191,7 +187,7 @@ class JobConsumer:
                 if not error.is_transient:
                     raise
                 LOG.info("cannot take jobs from queue %r, retrying: %s", self._policy.name, error)
-                await asyncio.sleep(RETRY_DELAY_S)
+                await backoff.sleep()
             else:
                 if results:
                     return results

@@ -187,7 +187,7 @@ class AsyncBaseLock:
     async def _acquire_within(self, timeout_s: float | None) -> int:
         try:
             async with wait_deadline(
-                timeout_s, f"acquire {self._description}", self._context.etcd.connection_error
+                timeout_s, f"acquire {self._description}", self._context.etcd.failover
             ) as deadline_s:
                 return await self._acquire(deadline_s)
         except TimeoutError:

@@ -274,7 +274,7 @@ class AsyncQueue:
     async def next_job(self, timeout: float | None = None) -> AsyncJob:
         """Take the next job. This is the same as `await get(timeout)`, but is a coroutine function."""
         operation = f"take a job from queue {self._name!r}"
-        async with wait_deadline(timeout, operation, self._context.etcd.connection_error) as deadline_s:
+        async with wait_deadline(timeout, operation, self._context.etcd.failover) as deadline_s:
             result = await self._consumer.take()
             if not isinstance(result, AsyncJob) and not has_passed(deadline_s):
                 result = await self._wait_for_job(deadline_s)

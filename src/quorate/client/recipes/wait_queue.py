@@ -35,7 +35,6 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     TxnRequest,
 )
 
-RETRY_DELAY_S: Final = 0.05
 REJECTED_RETRY_DELAY_S: Final = 0.5
 
 
@@ -162,13 +161,14 @@ class Claim:
         return await self._check_with_retries(wait=False)
 
     async def _check_with_retries(self, *, wait: bool) -> bool:
+        backoff = self._etcd.backoff()
         while True:
             try:
                 return await self._check(wait=wait)
             except EtcdClientError as error:
                 if not error.is_transient:
                     raise
-                await asyncio.sleep(RETRY_DELAY_S)
+                await backoff.sleep()
 
     async def _check(self, *, wait: bool) -> bool:
         """Return whether the claim is granted. With `wait`, block until it is granted or needs to be checked again."""
@@ -186,8 +186,8 @@ class Claim:
             keys_only=True,
         )
         is_queued = Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
-        response = await self._etcd.txn(
-            TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessors)])
+        response = await self._etcd.read(
+            self._etcd.txn, TxnRequest(compare=[is_queued], success=[RequestOp(request_range=read_predecessors)])
         )
         if not response.succeeded:
             raise SessionEnded("the claim was deleted")
@@ -210,6 +210,7 @@ class Claim:
     async def withdraw(self) -> None:
         """Delete the claim, retrying until that succeeds or the session ends, which also deletes it."""
         is_first_attempt = True
+        backoff = self._etcd.backoff()
         while self.session.is_live:
             try:
                 if not self.token:
@@ -225,4 +226,4 @@ class Claim:
                 is_first_attempt = False
                 # Retry even a non-transient error. A full disk may be freed later, and until the claim is deleted it
                 # blocks all other clients.
-                await asyncio.sleep(RETRY_DELAY_S if error.is_transient else REJECTED_RETRY_DELAY_S)
+                await asyncio.sleep(backoff.next_delay_s() if error.is_transient else REJECTED_RETRY_DELAY_S)

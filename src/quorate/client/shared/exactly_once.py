@@ -30,7 +30,6 @@ from quorate.net.wire.etcd.etcd_pb2 import (
     TxnResponse,
 )
 
-RETRY_DELAY_S: Final = 0.05
 _FENCED: Final = b""
 """The value of a slot that was written only to make the outstanding copies of a transaction fail."""
 
@@ -203,11 +202,12 @@ class ExactlyOnceCommitter:
     ) -> tuple[TxnResponse, OutcomeUnknown | None]:
         """Resend `request` until a response arrives. Also return the error of any copy whose outcome is unknown."""
         loop = asyncio.get_running_loop()
+        backoff = self._etcd.backoff()
         while True:
             if not self._is_live():
                 raise SessionEnded("the session has ended") from ambiguous_error
             try:
-                return await self._etcd.txn(request), ambiguous_error
+                return await self._etcd.send_repeatable(self._etcd.txn, request, deadline_s), ambiguous_error
             except OutcomeUnknown as error:
                 ambiguous_error = error
             except NotExecuted as error:
@@ -216,7 +216,7 @@ class ExactlyOnceCommitter:
                 if not error.is_transient or loop.time() >= deadline_s:
                     if ambiguous_error is None:
                         raise
-                    raise ambiguous_error from error
+                    raise OutcomeUnknown(f"{ambiguous_error}; then {error}", ambiguous_error.error) from error
             if ambiguous_error is not None and loop.time() >= deadline_s:
                 raise ambiguous_error
-            await asyncio.sleep(RETRY_DELAY_S)
+            await backoff.sleep(deadline_s)

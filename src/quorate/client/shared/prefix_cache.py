@@ -70,13 +70,14 @@ async def _has_diverged(etcd: EtcdClient, request: RangeRequest, keys: Keys) -> 
 
     A restored etcd keeps its cluster ID.  Once its revision has caught up, a resumed watch cannot detect the restore.
     """
+    backoff = etcd.backoff()
     while True:
         try:
             items = (await etcd.range(request)).kvs
         except EtcdClientError as error:
             if not error.is_transient:
                 return error.error is not EtcdError.COMPACTED  # the watch itself reports a gap that compaction left
-            await asyncio.sleep(RETRY_DELAY_S)
+            await backoff.sleep()
         else:
             return {item.key: (item.mod_revision, item.value) for item in items} != {
                 key: (item.mod_revision, item.value) for key, item in keys.items()
@@ -92,7 +93,7 @@ async def wait_for_prefix(
         TimeoutError: The predicate was still false when the keys were read after the timeout.
         Unavailable: The cluster did not respond.
     """
-    async with wait_deadline(timeout_s, f"read {decode_key(prefix)}", etcd.connection_error) as deadline_s:
+    async with wait_deadline(timeout_s, f"read {decode_key(prefix)}", etcd.failover) as deadline_s:
         if not has_passed(deadline_s):
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline_s), aclosing(watch_prefix(etcd, prefix)) as states:

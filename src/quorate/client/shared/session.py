@@ -36,7 +36,6 @@ CLOCK_MARGIN: Final = 0.05
 two percent each.
 """
 RENEWALS_PER_TTL: Final = 3
-RETRY_DELAY_S: Final = 0.05
 SESSIONS_PREFIX: Final = b"quorate/sessions/"
 _BY_LEASE: Final[WeakValueDictionary[int, Session]] = WeakValueDictionary()
 """The sessions of this process, for `quorate.Server`. Servers choose lease IDs at random, so they do not collide."""
@@ -163,7 +162,7 @@ class Session:
         self._end(reason)
         if is_live:
             try:
-                await self._etcd.lease_revoke(LeaseRevokeRequest(ID=self.lease))
+                await self._etcd.read(self._etcd.lease_revoke, LeaseRevokeRequest(ID=self.lease))  # It is idempotent.
             except EtcdClientError:
                 return
 
@@ -187,11 +186,15 @@ class Session:
     # --- the lease ---------------------------------------------------------------------------
 
     async def _keep_alive(self) -> None:
-        interval_s = delay_s = self.ttl_s / RENEWALS_PER_TTL
+        interval_s = self.ttl_s / RENEWALS_PER_TTL
+        # Like the TTL, the interval counts from the request, so a slow response does not delay the next renewal.
+        sent_s = self._expires_at_s - self.ttl_s * (1 - CLOCK_MARGIN)
         # If this task ends the session itself, it is not cancelled, so it must check for the end.
         while not self.end_reason:
-            await asyncio.sleep(delay_s)
-            delay_s = interval_s if await self._renew(interval_s / 2) else RETRY_DELAY_S
+            await asyncio.sleep(sent_s + interval_s - self._loop.time())
+            sent_s, backoff = self._loop.time(), self._etcd.backoff()
+            while not await self._renew(interval_s / 2):
+                await backoff.sleep()
 
     async def _renew(self, timeout_s: float) -> bool:
         """Send one keep-alive, and return whether a response arrived."""
@@ -202,10 +205,8 @@ class Session:
         except EtcdClientError:
             return False
         except TimeoutError:
-            # Another member may renew the lease in time. But dropping the connection also fails other calls, so a
-            # member that is only slow gets a second chance.
-            if self.remaining_s < timeout_s * 2 or not self._etcd.has_received_since(sent_s):
-                self._etcd.drop_connection()
+            # A short TTL leaves no time for probes. A member that is only slow gets a second chance.
+            self._etcd.leave_member("a keep-alive timed out", inf if self.remaining_s < timeout_s * 2 else sent_s)
             return False
         if not self.is_live:
             # The process was paused past the expiry. Callers may already have seen the session as ended, so it must not
@@ -246,6 +247,7 @@ class Session:
 
     async def _delete_stale_claims(self) -> None:
         """Delete released claims that a restore brought back.  They would block their lock while the lease lives."""
+        backoff = self._etcd.backoff()
         while self._claims is not None:
             try:
                 lease = await self._etcd.lease_time_to_live(LeaseTimeToLiveRequest(ID=self.lease, keys=True))
@@ -256,7 +258,7 @@ class Session:
             except EtcdClientError as error:
                 if not error.is_transient:
                     return
-                await asyncio.sleep(RETRY_DELAY_S)
+                await backoff.sleep()
 
     async def _write_first_key(self) -> int:
         """Write a first slot key, so that the session has a key to watch, and return the revision."""
@@ -284,10 +286,11 @@ async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, timeout_s: 
     rounded_ttl_s = _round_ttl(ttl_s)
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
+    backoff = etcd.backoff()
     while True:
         sent_s = loop.time()
         try:
-            grant = await etcd.lease_grant(LeaseGrantRequest(TTL=rounded_ttl_s))
+            grant = await etcd.send_repeatable(etcd.lease_grant, LeaseGrantRequest(TTL=rounded_ttl_s), deadline_s)
         except EtcdClientError as error:
             # Another member may have a leader. If a lease was granted but the response was lost, that lease simply
             # expires.
@@ -295,7 +298,7 @@ async def open_session(etcd: EtcdClient, ttl_s: float, owner: bytes, timeout_s: 
                 if error.is_transient and isinstance(error, OutcomeUnknown):
                     raise Unavailable(str(error), error.error) from error
                 raise
-            await asyncio.sleep(RETRY_DELAY_S)
+            await backoff.sleep(deadline_s)
         else:
             return Session(etcd, grant.ID, grant.TTL, sent_s + grant.TTL * (1 - CLOCK_MARGIN), owner)
 

@@ -7,11 +7,12 @@ expires, a recipe reads the state once more, and reports `NotAcquired` or `Queue
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final
 
 from quorate.client.etcd.errors import Unavailable
+from quorate.net.failover import Failover
 
 CONFIRM_TIMEOUT_S: Final = 2.0
 """How long the cluster may take to respond after the caller's timeout has expired."""
@@ -19,17 +20,17 @@ CONFIRM_TIMEOUT_S: Final = 2.0
 
 @asynccontextmanager
 async def wait_deadline(
-    timeout_s: float | None, operation: str, connection_error: Callable[[], str]
+    timeout_s: float | None, operation: str, failover: Failover[Any]
 ) -> AsyncIterator[float | None]:
     """Yield the deadline for waiting on other clients, and abort the block if the cluster is unresponsive after it.
 
     Args:
         timeout_s: Seconds from now until the deadline. With `None` there is no deadline, and `None` is yielded.
         operation: Names the operation in the error message, for example "acquire lock 'printer'".
-        connection_error: Returns why no server is connected, or "" if no failure is known.
+        failover: Knows which servers were tried, and whether any responds.
 
     Raises:
-        Unavailable: No server was connected at the deadline, or the block was still running `CONFIRM_TIMEOUT_S` later.
+        Unavailable: Every server had failed at the deadline, or the block was still running `CONFIRM_TIMEOUT_S` later.
     """
     if timeout_s is None:
         yield None
@@ -40,7 +41,7 @@ async def wait_deadline(
 
     def expire() -> None:
         # A timeout of 0 means "try once", and that attempt may have to reconnect first.
-        is_disconnected = timeout_s > 0 and connection_error()
+        is_disconnected = timeout_s > 0 and failover.have_all_failed
         timeout.reschedule(loop.time() + (0 if is_disconnected else CONFIRM_TIMEOUT_S))
 
     timer = loop.call_at(deadline_s, expire)
@@ -50,8 +51,7 @@ async def wait_deadline(
     except TimeoutError:
         if not timeout.expired():
             raise
-        reason = connection_error() or "the server did not respond in time"
-        raise Unavailable(f"cannot {operation}: the cluster is unavailable ({reason})") from None
+        raise Unavailable(f"cannot {operation}: the cluster is unavailable; {failover.describe()}") from None
     finally:
         timer.cancel()
 

@@ -35,6 +35,7 @@ async def read_with_retries(etcd: EtcdClient, request: RangeRequest) -> RangeRes
     Raises:
         EtcdClientClosed: The client was closed.
     """
+    backoff = etcd.backoff()
     while True:
         try:
             return await etcd.range(request)
@@ -42,7 +43,7 @@ async def read_with_retries(etcd: EtcdClient, request: RangeRequest) -> RangeRes
             raise
         except EtcdClientError as error:
             LOG.log(INFO if error.is_transient else WARNING, "cannot read %s: %s", decode_key(request.key), error)
-            await asyncio.sleep(RETRY_DELAY_S)
+            await backoff.sleep()
 
 
 async def wait_for_deletions(

@@ -1,8 +1,8 @@
 """A low-level asyncio ZooKeeper client that keeps its session and watches on failover, but never resends a request.
 
-The client keeps one session across reconnections. When a connection is lost, it tries its servers in round-robin order,
-resumes the session, authenticates again and restores its watches. Requests are pipelined, and their replies arrive in
-order.
+The client keeps one session across reconnections. When its server fails, `quorate.net.failover` chooses another, on
+which the client resumes the session, authenticates again and restores its watches. Requests are pipelined, and their
+replies arrive in order.
 
 A request is never sent twice. If the connection is lost before the reply arrives, the call raises `ConnectionLoss`,
 because only the caller knows whether a retry is safe. Calls that are made while disconnected are queued in order for
@@ -32,8 +32,11 @@ from quorate.client.zookeeper.errors import (
     ZooKeeperError,
     error_for,
 )
+from quorate.client.zookeeper.server import Server
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
+from quorate.common.backoff import Backoff
 from quorate.common.runtime.random_source import RandomSource
+from quorate.net.failover import OUTCOME_WAIT_S, AbandonedError, Failover, Health
 from quorate.net.resolver import connect_by_name
 from quorate.net.wire.zookeeper.errors import ErrorCode
 from quorate.net.wire.zookeeper.jute import JuteReader, pack_buffer
@@ -68,8 +71,6 @@ _SEQUENTIAL: Final = 2
 _CONTAINER: Final = 4
 MIN_CONNECT_TIMEOUT_S: Final = 0.2
 MAX_CONNECT_BACKOFF_S: Final = 5.0
-RETRY_DELAY_MS: Final = 100
-"""Delay between passes over the servers. Jitter of up to the same length keeps clients from reconnecting together."""
 
 
 class SessionState(enum.Enum):
@@ -152,7 +153,9 @@ class ZooKeeperClient:
     ) -> None:
         if not hosts:
             raise ValueError("hosts: expected at least one host:port")
-        self._hosts = [_parse_endpoint(host) for host in hosts]
+        servers = [Server(host, tls, self._needs_probes) for host in hosts]
+        self.failover: Failover[Server] = Failover(servers, random, LOG)
+        """Chooses the server, and describes the servers that were tried."""
         self._random = random
         self._tls = tls
         self._credentials = [] if credentials is None else [credentials]
@@ -506,21 +509,28 @@ class ZooKeeperClient:
 
     async def _run(self) -> None:
         """Connect and reconnect until the session ends."""
-        hosts = _shuffled(self._hosts, self._random)
+        self.failover.set_nodes(_shuffled(self.failover.nodes, self._random))
         loop = asyncio.get_running_loop()
+        backoff = Backoff(0.02, 0.2, self._random)
         disconnected_at_s = loop.time()
         while self._is_connecting():
-            for host, port in hosts:
-                await self._may_connect.wait()
-                connection = await self._connect(host, port, self._connect_timeout_s(loop.time() - disconnected_at_s))
-                if connection is not None and self._may_connect.is_set():
-                    await self._serve(connection)
-                    disconnected_at_s = loop.time()
-                elif connection is not None:
-                    connection.abort("the client was suspended while connecting")
-                if not self._is_connecting():
-                    return
-            await asyncio.sleep((RETRY_DELAY_MS + self._random.randrange(0, RETRY_DELAY_MS)) / 1000)
+            await self._may_connect.wait()
+            server = await self.failover.choose()
+            if server is None or not self._may_connect.is_set():
+                continue
+            connection = await self._connect(server, self._connect_timeout_s(loop.time() - disconnected_at_s))
+            if connection is not None and self._may_connect.is_set():
+                await self._serve(server, connection)
+                disconnected_at_s = loop.time()
+                backoff.reset()
+            elif connection is not None:
+                connection.abort("the client was suspended while connecting")
+            await backoff.sleep()
+
+    def _needs_probes(self) -> bool:
+        """Return whether the client waits for anything, and has a choice of servers."""
+        is_idle = self._connection is not None and self._connection.is_idle and self._watches.is_empty
+        return not is_idle and len(self.failover.nodes) > 1
 
     def _is_connecting(self) -> bool:
         # With an inline comparison, mypy would assume that the state cannot change across an `await`.
@@ -533,15 +543,15 @@ class ZooKeeperClient:
             task.get_loop().call_exception_handler({"message": "ZooKeeper client failed", "exception": error})
 
     def _connect_timeout_s(self, disconnected_s: float) -> float:
-        """Return the time allowed for one connection attempt.
+        """Return the time allowed for one handshake with a server that passes its probes.
 
         As in ZooKeeper's own client, it is short enough to try every host before the session expires. After that it
         grows, because a cluster that needs longer to commit a session would otherwise be unreachable forever.
         """
-        backoff_s = min(disconnected_s / len(self._hosts), MAX_CONNECT_BACKOFF_S)
-        return max(self.timeout_ms / 1000 / len(self._hosts), backoff_s, MIN_CONNECT_TIMEOUT_S)
+        backoff_s = min(disconnected_s / len(self.failover.nodes), MAX_CONNECT_BACKOFF_S)
+        return max(self.timeout_ms / 1000 / len(self.failover.nodes), backoff_s, MIN_CONNECT_TIMEOUT_S)
 
-    async def _connect(self, host: str, port: int, timeout_s: float) -> ZooKeeperConnection | None:
+    async def _connect(self, server: Server, timeout_s: float) -> ZooKeeperConnection | None:
         """Connect and complete the handshake, or return `None` on failure. An expired session terminates the client."""
         loop = asyncio.get_running_loop()
         connect = ConnectRequest(
@@ -552,12 +562,15 @@ class ZooKeeperClient:
         )
         started_s = loop.time()
         try:
-            async with asyncio.timeout(timeout_s):
-                await connect_by_name(partial(loop.create_connection, lambda: connection), (host, port), self._tls)
-                response = await connection.handshake
+            with self.failover.attempt(server, can_repeat=True, needs_leader=not self.accepts_read_only):
+                async with asyncio.timeout(timeout_s):
+                    dial = partial(loop.create_connection, lambda: connection)
+                    await connect_by_name(dial, server.address, self._tls)
+                    response = await connection.handshake
         except (OSError, UnicodeError, ConnectionLoss) as error:  # a host name such as "a..b" raises UnicodeError
-            LOG.debug("cannot connect to %s:%d: %s", host, port, error)
             connection.abort("the session handshake did not complete")
+            if server.health is Health.HEALTHY or self.accepts_read_only:
+                self.failover.report_failure(server, str(error) or "no response to the handshake")
             return None
         if response.session_id == 0 or response.timeout_ms <= 0:
             connection.abort("the session has expired")
@@ -568,15 +581,15 @@ class ZooKeeperClient:
         self.session_id = response.session_id
         self.password = response.password
         self.timeout_ms = response.timeout_ms
-        self.server = f"{host}:{port}"
+        self.server = server.name
         self.is_read_only = bool(response.read_only)
         return connection
 
-    async def _serve(self, connection: ZooKeeperConnection) -> None:
+    async def _serve(self, server: Server, connection: ZooKeeperConnection) -> None:
         """Authenticate, restore the watches, send the queued requests, and use the connection until it is lost."""
         if connection.lost.done():
             return
-        self._connection = connection
+        self._connection = server.connection = connection
         self.connections += 1
         # Identities belong to the connection, not the session. They come first, because restoring a watch can trigger
         # an event, which needs the read permission.
@@ -588,7 +601,25 @@ class ZooKeeperClient:
         self._set_state(SessionState.CONNECTED)
         while self._unsent:
             connection.send(self._unsent.popleft(), self._next_xid())
-        LOG.debug("connection lost: %s", await self._ping_until_lost(connection))
+        while not connection.lost.done():
+            try:
+                with self.failover.attempt(server, can_repeat=True, needs_leader=not self.is_read_only, is_stream=True):
+                    await self._ping_until_lost(connection)
+            except AbandonedError as error:
+                await self._leave(connection, f"{server.name}: {error}")
+        if self._is_connecting():
+            self.failover.report_failure(server, connection.lost.result())
+
+    async def _leave(self, connection: ZooKeeperConnection, reason: str) -> None:
+        """Queue new requests for the next server, and abort the connection once its writes have had their time."""
+        loop = asyncio.get_running_loop()
+        if self.state is SessionState.CONNECTED:
+            self._set_state(SessionState.CONNECTING)
+        deadline_s = connection.last_received_s + min(OUTCOME_WAIT_S, self.timeout_ms / 2000)
+        while connection.has_write_in_flight and loop.time() < deadline_s:
+            await asyncio.wait([connection.lost], timeout=0.05)
+        connection.abort(reason)
+        await connection.lost
 
     def _authenticate(self, connection: ZooKeeperConnection, credentials: str) -> None:
         packet = AuthPacket(b"digest", credentials.encode(errors="surrogateescape")).encode()
@@ -600,8 +631,8 @@ class ZooKeeperClient:
             self._terminate(SessionState.CLOSED, error_for(code, "digest authentication"))
             self.drop_connection()
 
-    async def _ping_until_lost(self, connection: ZooKeeperConnection) -> str:
-        """Keep the connection alive until it is lost, and return the reason.
+    async def _ping_until_lost(self, connection: ZooKeeperConnection) -> None:
+        """Keep the connection alive until it is lost.
 
         Send a ping after a third of the session timeout without a request, and abort after two thirds without any data
         from the server.
@@ -612,14 +643,14 @@ class ZooKeeperClient:
             now = loop.time()
             if now - connection.last_received_s >= 2 * ping_interval_s:
                 connection.abort(f"the server was silent for {2 * ping_interval_s:.3f} s")
-                return await connection.lost
+                await asyncio.wait([connection.lost])
+                return
             if now - connection.last_sent_s >= ping_interval_s:
                 connection.ping()
             wait_s = (
                 min(connection.last_sent_s + ping_interval_s, connection.last_received_s + 2 * ping_interval_s) - now
             )
             await asyncio.wait([connection.lost], timeout=max(wait_s, 0.001))
-        return connection.lost.result()
 
     def _on_lost(self, connection: ZooKeeperConnection) -> None:
         """Mark the client as disconnected.
@@ -629,6 +660,8 @@ class ZooKeeperClient:
         self.broken_connections += connection.is_broken
         if connection is self._connection:
             self._connection = None
+            for server in self.failover.nodes:
+                server.connection = None
             if self.state is SessionState.CONNECTED:
                 self._set_state(SessionState.CONNECTING)
 
@@ -667,6 +700,7 @@ class ZooKeeperClient:
         if self.state in (SessionState.EXPIRED, SessionState.CLOSED):
             return
         self._set_state(state)
+        self.failover.close()
         while self._unsent:
             self._unsent.popleft().on_loss(error)
         for watcher, path in self._watches.drain():
@@ -677,14 +711,7 @@ def _create_flags(ephemeral: bool, sequential: bool) -> int:
     return (_EPHEMERAL if ephemeral else 0) | (_SEQUENTIAL if sequential else 0)
 
 
-def _parse_endpoint(text: str) -> tuple[str, int]:
-    host, _, port = text.rpartition(":")
-    if not host or not port.isdigit():
-        raise ValueError(f"hosts: expected host:port, found {text!r}")
-    return host.strip("[]"), int(port)
-
-
-def _shuffled(hosts: Iterable[tuple[str, int]], random: RandomSource) -> list[tuple[str, int]]:
+def _shuffled(hosts: Iterable[Server], random: RandomSource) -> list[Server]:
     """Return the hosts in random order, so that clients spread over the servers."""
     remaining = list(hosts)
     return [remaining.pop(random.randrange(0, len(remaining))) for _ in range(len(remaining))]

@@ -13,6 +13,7 @@ from typing import Final, cast
 
 from quorate.client.zookeeper.errors import ConnectionLoss
 from quorate.common.runtime.framing import FrameDecoder, FrameError, with_length
+from quorate.net.upload_progress import UploadProgress
 from quorate.net.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.net.wire.zookeeper.protocol import (
     NOTIFICATION_XID,
@@ -27,6 +28,7 @@ from quorate.net.wire.zookeeper.protocol import (
 )
 
 MAX_FRAME_BYTES: Final = 64 << 20
+_READ_OPS: Final = frozenset({Op.EXISTS, Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2, Op.GET_ACL, Op.SYNC})
 
 
 class PendingRequest:
@@ -83,6 +85,24 @@ class ZooKeeperConnection(asyncio.Protocol):
         """Whether the server has violated the protocol."""
         self.last_sent_s = self.last_received_s = loop.time()
         self._close_reason = "the server closed the connection"
+        self._upload = UploadProgress()
+
+    @property
+    def last_activity_s(self) -> float:
+        """The loop time at which the server last sent data or received part of an upload."""
+        return max(self.last_received_s, self._upload.sample(self._transport))
+
+    @property
+    def is_ping_pending(self) -> bool:
+        return bool(self._ping_times)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._in_flight and not self._ping_times
+
+    @property
+    def has_write_in_flight(self) -> bool:
+        return any(request.op not in _READ_OPS for request in self._in_flight)
 
     # --- transport callbacks -----------------------------------------------------------------------
 

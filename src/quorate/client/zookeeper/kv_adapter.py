@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from random import SystemRandom
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 from urllib.parse import unquote
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
@@ -29,7 +29,7 @@ from quorate.client.zookeeper.errors import (
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock, ensure_path
 from quorate.client.zookeeper.tree_watch import SubtreeWatch
 from quorate.common.runtime.random_source import RandomSource
-from quorate.errors import OutcomeUnknown, Refused
+from quorate.errors import OutcomeUnknown, Refused, Unavailable
 from quorate.net.wire.zookeeper.protocol import Stat
 
 SCHEME: Final = "zookeeper://"
@@ -41,6 +41,9 @@ RESERVED_PATH: Final = "/zookeeper"
 READ_BATCH_SIZE: Final = 256
 """The number of znodes that a scan reads concurrently."""
 DEFAULT_TTL_S: Final = 10.0
+TIMEOUT_S: Final = 10.0
+"""How long a call waits for a session, or for the result of a read."""
+R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +146,27 @@ class ZooKeeperKVClient:
             children=stat.num_children,
         )
 
+    @asynccontextmanager
+    async def _deadline(self) -> AsyncIterator[None]:
+        """Raise `Unavailable` if the block, which must have no effect, takes too long."""
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                yield
+        except TimeoutError:
+            raise Unavailable(f"not served within {TIMEOUT_S:g} s; {self._client.failover.describe()}") from None
+
+    async def _connect(self) -> None:
+        async with self._deadline():
+            await self._client.start()
+
+    async def _repeat(self, read: Callable[[str], Awaitable[R]], path: str) -> R:
+        """Return `read(path)`, which is repeated after a lost connection."""
+        async with self._deadline():
+            while True:
+                await self._client.start()
+                with suppress(ConnectionLoss):
+                    return await read(path)
+
     # --- keys --------------------------------------------------------------------------------
 
     async def get(self, key: str, *, revision: int = 0) -> Znode | None:
@@ -153,12 +177,11 @@ class ZooKeeperKVClient:
 
     async def _read(self, path: str, *, keys_only: bool = False) -> Znode | None:
         with translate_errors(path):
-            await self._client.start()
             if keys_only:
-                stat = await self._client.exists(path)
+                stat = await self._repeat(self._client.exists, path)
                 return None if stat is None else self._entry(path, b"", stat)
             try:
-                return self._entry(path, *await self._client.get(path))
+                return self._entry(path, *await self._repeat(self._client.get, path))
             except NoNode:
                 return None
 
@@ -166,7 +189,7 @@ class ZooKeeperKVClient:
         """Write a znode, creating it if necessary, and return the zxid of the write."""
         path, data = self._path(key), encode_value(value)
         with translate_errors(path):
-            await self._client.start()
+            await self._connect()
             while True:
                 try:
                     return (await self._client.set(path, data)).mzxid
@@ -180,7 +203,7 @@ class ZooKeeperKVClient:
         """Create a znode and return the zxid of the write. Raises `Conflict` if it already exists."""
         path = self._path(key)
         with translate_errors(path):
-            await self._client.start()
+            await self._connect()
             return await self._create(path, encode_value(value))
 
     async def _create(self, path: str, data: bytes) -> int:
@@ -200,7 +223,7 @@ class ZooKeeperKVClient:
         """
         path = self._path(entry.key)
         with translate_errors(path):
-            await self._client.start()
+            await self._connect()
             # A read rejects most stale entries without a log entry. Only the conditional write makes this safe.
             stat = await self._client.exists(path)
             if stat is not None and stat.mzxid > entry.revision:
@@ -219,7 +242,7 @@ class ZooKeeperKVClient:
         """Delete a znode and return whether it existed. Raises `Conflict` if it has children."""
         path = self._path(key)
         with translate_errors(path):
-            await self._client.start()
+            await self._connect()
             try:
                 await self._client.delete(path)
             except NoNode:
@@ -261,7 +284,7 @@ class ZooKeeperKVClient:
         path = self._path(root.key)
         with translate_errors(path):
             try:
-                names = await self._client.get_children(path)
+                names = await self._repeat(self._client.get_children, path)
             except NoNode:
                 return
         paths = [child for name in sorted(names) if (child := f"{path.rstrip('/')}/{name}") != RESERVED_PATH]
@@ -285,7 +308,7 @@ class ZooKeeperKVClient:
             raise Refused("a znode has no history: only future changes can be watched")
         root = self._path(key)
         with translate_errors(root):
-            await self._client.start()
+            await self._connect()
             tree = SubtreeWatch(self._client, root, recursive=prefix, excluded_path=RESERVED_PATH)
             async for path, data, stat in tree.changes():
                 entry = None if stat is None else self._entry(path, data, stat)

@@ -98,7 +98,7 @@ class AsyncZnodeLock:
             NotAcquired: Another client still held the lock after the timeout.
             Unavailable: The cluster did not respond.
         """
-        deadline = wait_deadline(self._timeout_s, f"acquire the lock {self._path}", self._connection_error)
+        deadline = wait_deadline(self._timeout_s, f"acquire the lock {self._path}", self._client.failover)
         try:
             with translate_errors(self._path):
                 async with deadline as deadline_s:
@@ -117,10 +117,6 @@ class AsyncZnodeLock:
             raise
         self._loss_watcher = asyncio.ensure_future(self._watch_for_loss())
         return self.token
-
-    def _connection_error(self) -> str:
-        is_lost = self._client.connections and self._client.state is not SessionState.CONNECTED
-        return "the connection was lost" if is_lost else ""
 
     async def _enqueue(self) -> None:
         """Create this lock's znode exactly once, even if a reply is lost."""

@@ -47,6 +47,10 @@ class WatchRegistry:
         self._persistent: dict[str, list[Watcher]] = {}
         self._recursive: dict[str, list[Watcher]] = {}
 
+    @property
+    def is_empty(self) -> bool:
+        return not (any(self._watchers) or self._persistent or self._recursive)
+
     def make_registrar(self, op: Op, path: str, watcher: Watcher) -> Callable[[int], None]:
         """Return a callback that takes a read's error code and registers `watcher` if the server has set the watch."""
 

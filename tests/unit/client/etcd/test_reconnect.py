@@ -100,7 +100,7 @@ def test_watch_misses_no_events_after_early_progress_and_reconnect(address: str)
 
 
 class RefusedStreamServer(asyncio.Protocol):
-    """A server that resets the first stream with REFUSED_STREAM and sends a `PutResponse` on later streams."""
+    """A server that resets the stream after the probe with REFUSED_STREAM, and sends a `PutResponse` on others."""
 
     def __init__(self) -> None:
         self.http2 = Http2Connection(Role.SERVER, Http2Limits())
@@ -114,7 +114,7 @@ class RefusedStreamServer(asyncio.Protocol):
         for event in self.http2.receive(data, 0.0):
             if isinstance(event, RequestReceived):
                 self.streams += 1
-                if self.streams == 1:
+                if self.streams == 2:
                     self.http2.reset(event.stream_id, ErrorCode.REFUSED_STREAM)
                 else:
                     response = PutResponse(header=ResponseHeader(revision=self.streams)).SerializeToString()
@@ -132,7 +132,7 @@ def test_call_is_retried_after_refused_stream() -> None:
         server = await asyncio.get_running_loop().create_server(RefusedStreamServer, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         async with server, EtcdClient([f"127.0.0.1:{port}"], Random(3)) as client:
-            assert (await client.put(PutRequest(key=b"k"))).header.revision == 2
+            assert (await client.put(PutRequest(key=b"k"))).header.revision == 3
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 

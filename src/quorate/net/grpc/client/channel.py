@@ -98,9 +98,14 @@ class Channel:
         return self._connection is not None and self._connection.is_usable
 
     @property
-    def last_received_s(self) -> float:
-        """Event loop time at which data last arrived from the server, or 0 if there is no connection."""
-        return 0.0 if self._connection is None else self._connection.last_received_s
+    def is_open(self) -> bool:
+        """Whether calls in flight can still finish, which they can after the server has sent GOAWAY."""
+        return self._connection is not None and not self._connection.closed.done()
+
+    @property
+    def last_activity_s(self) -> float:
+        """Event loop time at which the server last sent data or received part of an upload, or 0 if not connected."""
+        return 0.0 if self._connection is None else self._connection.last_activity_s
 
     async def unary(
         self,
@@ -150,16 +155,17 @@ class Channel:
         if self._connection is not None:
             self._connection.shutting_down.add_done_callback(lambda _: callback())
 
-    async def close(self, grace_period_s: float = 0.0) -> None:
-        """Cancel all calls and close the connection. The channel can be connected again afterwards.
-
-        Args:
-            grace_period_s: Seconds that in-flight calls are given to finish if the server has sent GOAWAY.
-        """
+    def abort(self) -> None:
+        """Like `close`, but do not wait for buffered data to be sent."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            if grace_period_s and connection.shutting_down.done():
-                await asyncio.wait([connection.closed], timeout=grace_period_s)
+            connection.close()
+            connection.abort()
+
+    async def close(self) -> None:
+        """Cancel all calls and close the connection. The channel can be connected again afterwards."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
             connection.close()
             await asyncio.wait([connection.closed], timeout=1)
             connection.abort()

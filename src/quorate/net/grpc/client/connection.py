@@ -28,6 +28,7 @@ from quorate.net.http2.events import (
 )
 from quorate.net.http2.headers import Headers
 from quorate.net.http2.limits import Http2Limits
+from quorate.net.upload_progress import UploadProgress
 
 
 class ClientStream:
@@ -220,6 +221,7 @@ class ClientConnection(asyncio.Protocol):
         self._is_write_paused = False
         self.last_received_s = self._loop.time()
         """Event loop time at which data last arrived from the server."""
+        self._upload = UploadProgress()
         self._ping_sent = False
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
@@ -229,6 +231,10 @@ class ClientConnection(asyncio.Protocol):
     @property
     def is_usable(self) -> bool:
         return self._transport is not None and not self._goaway_received and not self.http2.has_failed
+
+    @property
+    def last_activity_s(self) -> float:
+        return max(self.last_received_s, self._upload.sample(self._transport))
 
     # --- Transport callbacks -----------------------------------------------------------------
 
@@ -436,7 +442,7 @@ class ClientConnection(asyncio.Protocol):
         self._keepalive_timer = None
         if not (self._streams or self._unary_calls) or self._transport is None:
             return
-        silent_s = self._loop.time() - self.last_received_s
+        silent_s = self._loop.time() - self.last_activity_s
         if silent_s >= MAX_SILENCE_S:
             self._transport.abort()
             return

@@ -151,6 +151,7 @@ class RecordedClient:
         self.call_count += 1
         if recorder.trace is not None:
             recorder.note(self.name, "invoke", format_request(request))
+        connections = self.raw.connections
         try:
             call.response = await self._send(request)
         except NotExecuted as error:
@@ -160,11 +161,11 @@ class RecordedClient:
                 self._record_unknown_outcome(call, str(error))
             else:
                 call.error = error.error
-                self._record_response(call, error.error.name)
+                self._record_response(call, connections, error.error.name)
         except EtcdClientError as error:
             self._record_unknown_outcome(call, str(error))
         else:
-            self._record_response(call, f"ok as of revision {call.revision}")
+            self._record_response(call, connections, f"ok as of revision {call.revision}")
             self._update_coverage(call)
         return call
 
@@ -191,9 +192,13 @@ class RecordedClient:
                 return await etcd.lease_leases(request)
         assert_never(request)
 
-    def _record_response(self, call: Call, text: str) -> None:
+    def _record_response(self, call: Call, connections: int, text: str) -> None:
         call.returned_at = self.recorder.now_s()
         call.connection = self._current_connection_id()
+        if self.raw.connections != connections:
+            # The client failed over during the call, and the response may have arrived on either connection.
+            self.recorder.connection_count += 1
+            call.connection = self.recorder.connection_count
         self._on_response()
         kind = type(call.request).__name__.removesuffix("Request")
         self.recorder.coverage[f"{kind} rejected: {text}" if call.error else kind] += 1
@@ -201,7 +206,7 @@ class RecordedClient:
             self.recorder.note(self.name, "return", f"{format_request(call.request)}: {text}")
 
     def _current_connection_id(self) -> int:
-        """Return the history's id for the connection on which the latest response arrived."""
+        """Return the history's id for the client's current connection."""
         etcd = self.raw
         if etcd.connections not in self._connection_ids:
             self.recorder.connection_count += 1

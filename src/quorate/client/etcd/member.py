@@ -1,0 +1,106 @@
+"""The etcd client's connection to one cluster member, and the probe by which `Failover` judges that member.
+
+The probe is a gRPC health check that requires a leader. It needs no login and no consensus, and etcd answers it too.
+HTTP/2 pings would say nothing about the leader, and etcd disconnects a client that sends one every second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from quorate.client.etcd.errors import is_no_leader
+from quorate.client.etcd.watch import REQUIRE_LEADER
+from quorate.net.failover import OUTCOME_WAIT_S, STAGGER_S, Node
+from quorate.net.grpc.client.channel import Channel
+from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.upload_progress import LARGE_UPLOAD_BYTES
+from quorate.net.wire.etcd.etcd_pb2 import HealthCheckResponse
+
+if TYPE_CHECKING:
+    import ssl
+
+PROBE_PATH: Final = "/grpc.health.v1.Health/Check"
+_NOT_SERVING: Final = HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING).SerializeToString()
+
+
+class Member(Node):
+    """One address of the cluster. Its first probe opens the channel that calls then use."""
+
+    def __init__(self, endpoint: str, tls: ssl.SSLContext | None) -> None:
+        host, _, port = endpoint.rpartition(":")
+        if not host or not port.isdigit():
+            raise ValueError(f"endpoint {endpoint!r}: expected host:port")
+        self._address = (host.strip("[]"), int(port))
+        super().__init__(f"{self._address[0]}:{port}")
+        self._tls = tls
+        self.channel = Channel(*self._address, tls)
+        """Each connection has a new channel, because an auth token does not survive a restart of the member."""
+        self._previous_channel = self.channel
+        """After GOAWAY, a channel still finishes its calls."""
+        self.request_bytes = 0
+        """The total size of the requests in flight."""
+        self.unserved_since_s = inf
+        """The start of the first call that has failed or was cancelled since the member last served one."""
+
+    @property
+    def last_received_s(self) -> float:
+        return self.channel.last_activity_s
+
+    def on_unused(self) -> None:
+        self._previous_channel.abort()
+        self.channel.abort()
+
+    async def probe(self) -> bool:
+        if not self.channel.is_connected:
+            if self.channel.is_open:
+                self._previous_channel.abort()
+                self._previous_channel = self.channel
+            self.channel = Channel(*self._address, self._tls)
+            return await _check(self.channel)
+        checks = [asyncio.create_task(_check(self.channel)), asyncio.create_task(self._check_on_second_connection())]
+        try:
+            await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
+            return next(check for check in checks if check.done()).result()
+        finally:
+            for check in checks:
+                check.cancel()
+                check.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    async def _check_on_second_connection(self) -> bool:
+        """Find out whether only the channel is silent: it is busy with an upload, or a firewall has dropped it."""
+        while True:
+            is_uploading = self.request_bytes >= LARGE_UPLOAD_BYTES
+            activity_s = self.last_received_s
+            await asyncio.sleep(STAGGER_S if is_uploading else OUTCOME_WAIT_S / 2)
+            if self.last_received_s > activity_s:
+                continue
+            second = Channel(*self._address, self._tls)
+            try:
+                has_leader = await _check(second)
+            except ConnectionError:
+                continue  # The member may just be at its connection limit.
+            finally:
+                second.abort()
+            if is_uploading:
+                return has_leader
+            await asyncio.sleep(OUTCOME_WAIT_S / 2)
+            if self.last_received_s <= activity_s:
+                self.channel.abort()
+                raise ConnectionError("no response on this connection")
+
+
+async def _check(channel: Channel) -> bool:
+    """Return whether the member has a leader. Raises `ConnectionError` if it cannot serve."""
+    try:
+        await channel.connect()
+        if await channel.unary(PROBE_PATH, b"", None, REQUIRE_LEADER) == _NOT_SERVING:
+            raise ConnectionError("not serving")
+    except GrpcError as error:
+        if is_no_leader(error):
+            return False
+        # A learner or a proxy may reject the health check and still serve other requests.
+        if not channel.is_connected or (error.code is Code.UNAVAILABLE and "learner" not in error.message):
+            raise ConnectionError(error.message) from error
+    return True

@@ -1,0 +1,302 @@
+"""Tests that the etcd and ZooKeeper clients leave a failed node in time, and no other, in a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import product
+from random import Random
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.errors import ConnectionLoss
+from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
+from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.net.grpc.api import ServerOptions, UnaryMethod
+from quorate.net.grpc.server.server import GrpcServer
+from quorate.services.etcd import service as etcd_service
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.zookeeper import service as zookeeper_service
+from quorate.services.zookeeper.config import ZooKeeperConfig
+
+CLIENT = client_host(0)
+
+
+class InOrder(Random):
+    """Makes a client try its addresses in the given order."""
+
+    def randrange(self, start: int, stop: int) -> int:  # type: ignore[override]
+        return super().randrange(start, stop) if start else 0
+
+
+class World:
+    """A cluster and one client machine. `hosts` and `addresses` start with the leader, or end with it."""
+
+    def __init__(
+        self, size: int = 3, *, zookeeper: bool = False, leader_first: bool = False, round_trip_s: float = 0.001
+    ) -> None:
+        self.simulation = simulation = Simulation(0)
+        service = (
+            zookeeper_service.create_service(ZooKeeperConfig())
+            if zookeeper
+            else etcd_service.create_service(EtcdConfig())
+        )
+        cluster = SimulatedCluster(simulation, ClusterSettings(size, [service], "raft"))
+        for source, target in product([CLIENT, *map(node_host, range(size))], repeat=2):
+            simulation.network.link(source, target).delay_s = (round_trip_s / 2, round_trip_s / 2)
+        for node in range(size):
+            cluster.start(node)
+        simulation.step_while(lambda: cluster.leader() is None)
+        simulation.run_until(simulation.now_s + 1)
+        nodes = sorted(range(size), key=lambda node: (node == cluster.leader()) != leader_first)
+        self._clients: list[quorate.AsyncClient] = []
+        self.hosts = [node_host(node) for node in nodes]
+        self.addresses = [cluster.client_addresses()[node] for node in nodes]
+
+    def run(self, scenario: Coroutine[Any, Any, None]) -> None:
+        machine = self.simulation.boot(CLIENT)
+        self.simulation.run(machine, asyncio.wait_for(scenario, 60))
+        for client in self._clients:
+            self.simulation.run(machine, client.close())
+
+    def client(self, addresses: list[str] | None = None, **options: Any) -> quorate.AsyncClient:
+        self._clients.append(quorate.AsyncClient(addresses or self.addresses, random=InOrder(0), name="a", **options))
+        return self._clients[-1]
+
+    def cut(self, hosts: Iterable[str], others: Iterable[str]) -> None:
+        for host, other in product(hosts, others):
+            self.simulation.network.cut(host, other)
+            self.simulation.network.cut(other, host)
+
+    def isolate(self, count: int, *, is_silent: bool = True) -> None:
+        """Cut the first nodes off from the other nodes and, if they are silent, from the client."""
+        self.cut(self.hosts[:count], self.hosts[count:] + [CLIENT] * is_silent)
+
+    def pause(self, host: str, duration_s: float) -> None:
+        self.simulation.after(0, self.simulation.machines[host].pause)
+        self.simulation.after(duration_s, self.simulation.machines[host].resume)
+
+
+class Proxy:
+    """Forwards connections to a server, with a limited rate for each."""
+
+    address = f"{CLIENT}:9000"
+
+    def __init__(self) -> None:
+        self.tasks: list[asyncio.Task[None]] = []
+        self._writers: list[asyncio.StreamWriter] = []
+
+    async def start(self, server: str) -> None:
+        await asyncio.start_server(partial(self._accept, *server.split(":")), CLIENT, 9000)
+
+    async def _accept(self, host: str, port: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        server_reader, server_writer = await asyncio.open_connection(host, int(port))
+        self._writers += (writer, server_writer)
+        self.tasks += map(asyncio.create_task, (self._copy(reader, server_writer), self._copy(server_reader, writer)))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError):
+            while data := await reader.read(1_000):
+                await asyncio.sleep(len(data) / 10_000)
+                writer.write(data)
+
+
+async def repeat_until_success(call: Callable[[], Awaitable[object]]) -> None:
+    while True:
+        with suppress(quorate.OutcomeUnknown, ConnectionLoss, TimeoutError):
+            await call()
+            return
+
+
+every_fault = pytest.mark.parametrize(
+    ("is_silent", "leader_first", "round_trip_s", "limit_s"),
+    [
+        pytest.param(*fault, *link, marks=pytest.mark.integration)
+        for fault in product([True, False], repeat=2)
+        for link in [(0.001, 3), (0.08, 5)]
+    ],
+)
+
+
+@every_fault
+def test_etcd_client_is_served_without_two_of_five_nodes(
+    is_silent: bool, leader_first: bool, round_trip_s: float, limit_s: float
+) -> None:
+    world = World(5, leader_first=leader_first, round_trip_s=round_trip_s)
+
+    async def scenario() -> None:
+        reader, writer, watcher, impatient, holder = clients = [world.client() for _ in range(5)]
+        await asyncio.gather(*(client.get("a") for client in clients))
+        async with watcher.watch("a") as changes, holder.lock("a"):
+            await asyncio.sleep(2.9)  # The holder is about to renew its lease.
+            world.isolate(2, is_silent=is_silent)
+            async with asyncio.timeout(limit_s):
+                await asyncio.gather(
+                    reader.get("a"),
+                    repeat_until_success(lambda: writer.put("a", 1)),
+                    anext(changes),
+                    repeat_until_success(lambda: asyncio.wait_for(impatient.get("a"), 0.1 + 4 * round_trip_s)),
+                    world.client().get("a"),
+                )
+            await asyncio.sleep(6)
+
+    world.run(scenario())
+
+
+@every_fault
+def test_zookeeper_client_is_served_without_two_of_five_nodes(
+    is_silent: bool, leader_first: bool, round_trip_s: float, limit_s: float
+) -> None:
+    world = World(5, zookeeper=True, leader_first=leader_first, round_trip_s=round_trip_s)
+
+    async def scenario() -> None:
+        writer, watcher, new = (ZooKeeperClient(world.addresses, InOrder(0)) for _ in range(3))
+        await asyncio.gather(writer.start(), watcher.start())
+        changed = asyncio.Event()
+        await watcher.get("/", lambda _: changed.set())
+        await asyncio.sleep(1.1)
+        world.isolate(2, is_silent=is_silent)
+        async with asyncio.timeout(limit_s):
+            await asyncio.gather(repeat_until_success(lambda: writer.set("/", b"1")), changed.wait(), new.start())
+
+    world.run(scenario())
+
+
+def test_lock_with_short_ttl_survives_silent_node(caplog: pytest.LogCaptureFixture) -> None:
+    world = World()
+
+    async def scenario() -> None:
+        async with world.client() as client, client.lock("a", ttl=2):
+            world.cut(world.hosts[:2], [CLIENT])
+            await asyncio.sleep(2.5)
+
+    world.run(scenario())
+    assert f"failing over from {world.addresses[0]} to {world.addresses[2]}: a keep-alive timed out" in caplog.text
+
+
+@pytest.mark.parametrize("is_silent", [True, pytest.param(False, marks=pytest.mark.integration)])
+def test_call_fails_at_its_deadline_and_names_the_nodes(is_silent: bool) -> None:
+    world = World()
+
+    async def expect_failure(call: Awaitable[object]) -> None:
+        started_s = world.simulation.now_s
+        with pytest.raises((quorate.Unavailable, quorate.OutcomeUnknown)) as raised:
+            await call
+        assert world.simulation.now_s - started_s == pytest.approx(4, abs=0.05)
+        assert all(address in str(raised.value) for address in world.addresses)
+
+    async def scenario() -> None:
+        client = world.client(timeout=4)
+        await client.counter("a").add()
+        world.cut(world.hosts, [CLIENT] if is_silent else world.hosts)
+        world.simulation.after(1, world.simulation.network.reset, CLIENT, world.hosts[0])
+        await asyncio.gather(expect_failure(client.get("a")), expect_failure(client.queue("a").put(1)))
+        await asyncio.gather(expect_failure(client.put("a", 1)), expect_failure(client.watch("a").open()))
+
+    world.run(scenario())
+
+
+def test_zookeeper_read_is_repeated_until_its_deadline() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        client = zookeeper_client(world.addresses)
+        await client.put("a", 1)
+        world.isolate(1)
+        assert await asyncio.wait_for(client.get("a"), 3)
+        world.cut(world.hosts, [CLIENT])
+        with pytest.raises(quorate.Unavailable, match=".*".join(world.addresses)):
+            await client.get("a")
+
+    world.run(scenario())
+
+
+def test_new_client_tries_every_address() -> None:
+    world = World(1)
+    silent = [f"10.9.9.{number}" for number in range(14)]
+    world.cut(silent, [CLIENT])
+
+    async def scenario() -> None:
+        assert await world.client([*(f"{host}:1" for host in silent), *world.addresses]).get("a") is None
+
+    world.run(scenario())
+
+
+@pytest.mark.parametrize("zookeeper", [False, True])
+def test_write_on_briefly_stalled_node_keeps_its_outcome(zookeeper: bool) -> None:
+    world = World(zookeeper=zookeeper)
+
+    async def scenario() -> None:
+        client = zookeeper_client(world.addresses) if zookeeper else world.client()
+        await client.put("a", 1)
+        await asyncio.sleep(0.8)
+        await client.put("a", 2)
+        world.pause(world.hosts[0], 2)
+        await client.put("a", 3)
+
+    world.run(scenario())
+
+
+def test_paused_client_stays_on_its_node(caplog: pytest.LogCaptureFixture) -> None:
+    world = World(round_trip_s=0.08)
+
+    async def scenario() -> None:
+        async with world.client() as client, client.watch("a"):
+            failover = client._context.etcd.failover
+            failover.probe(failover.nodes[0])
+            world.simulation.machines[CLIENT].spend(3)
+            await client.put("a", 1)
+            await asyncio.sleep(1)
+
+    with caplog.at_level("INFO", "quorate.client"):
+        world.run(scenario())
+    assert "cannot use" not in caplog.text
+
+
+@pytest.mark.parametrize("zookeeper", [False, True])
+def test_large_transfer_on_slow_link_causes_no_failover(zookeeper: bool) -> None:
+    world, proxy = World(1, zookeeper=zookeeper), Proxy()
+
+    async def scenario() -> None:
+        await proxy.start(world.addresses[0])
+        addresses = [proxy.address, *world.addresses]
+        client = zookeeper_client(addresses) if zookeeper else world.client(addresses)
+        await client.put("a", bytes(40_000))
+        assert await client.get("a") and client.server == proxy.address
+
+    world.run(scenario())
+
+
+def test_dead_connection_to_the_only_address_is_replaced() -> None:
+    world, proxy = World(1), Proxy()
+
+    async def scenario() -> None:
+        await proxy.start(world.addresses[0])
+        client = world.client([proxy.address])
+        await client.put("a", 1)
+        for task in proxy.tasks:
+            task.cancel()
+        assert await asyncio.wait_for(client.get("a"), 3.5)
+
+    world.run(scenario())
+
+
+def test_node_that_passes_probes_but_serves_nothing_is_left() -> None:
+    world = World(1)
+
+    async def scenario() -> None:
+        await GrpcServer({"/etcdserverpb.KV/Range": UnaryMethod(lambda *_: None)}, ServerOptions()).start(CLIENT, 9000)
+        client = world.client([f"{CLIENT}:9000", *world.addresses])
+        await repeat_until_success(lambda: asyncio.wait_for(client.get("a"), 1))
+
+    world.run(scenario())
+
+
+def zookeeper_client(addresses: list[str]) -> ZooKeeperKVClient:
+    return ZooKeeperKVClient(f"zookeeper://{','.join(addresses)}", "test", random=InOrder(0))
