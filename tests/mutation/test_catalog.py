@@ -1,30 +1,26 @@
-"""Tests that every mutant applies to the current source code. They run no simulations."""
+"""Tests that every mutant fits the current source code and names a check. They run no simulations."""
 
 from __future__ import annotations
 
 import ast
 import subprocess
 import sys
-from functools import cache, lru_cache
 from pathlib import Path
 
 import pytest
 
 from tests.mutation.apply import NotApplicableError, mutate
 from tests.mutation.catalog import ALL, MUTANTS
-from tests.mutation.mutant import Change, Mutant
+from tests.mutation.lint import Definitions, find_misfits, find_undefined_names
+from tests.mutation.mutant import Change, Mutant, is_test
 from tests.mutation.records import SEEDS_FILE, read_seeds
 from tests.support.paths import ROOT
+from tests.support.source_modules import MODULES, Module, read_modules
 
 
-@cache
-def read_source(module: str) -> str:
-    return (ROOT / "src" / Path(*module.split("."))).with_suffix(".py").read_text(encoding="utf-8")
-
-
-@lru_cache(maxsize=16)  # Mutants of one module are mostly adjacent, and syntax trees slow down garbage collection.
-def parse_source(module: str) -> ast.Module:
-    return ast.parse(read_source(module))
+@pytest.fixture(scope="module")
+def definitions() -> Definitions:
+    return Definitions(MODULES.values())
 
 
 def is_same_syntax(left: object, right: object) -> bool:
@@ -50,13 +46,41 @@ def test_seed_file_is_sorted_and_names_only_existing_mutants() -> None:
 
 @pytest.mark.parametrize("mutant", ALL, ids=lambda mutant: mutant.name)
 @pytest.mark.integration
-def test_mutant_applies_and_changes_syntax_tree(mutant: Mutant) -> None:
+def test_mutant_applies_and_fits_the_code(mutant: Mutant, definitions: Definitions) -> None:
     assert mutant.changes
-    for module in mutant.modules():
-        mutated = ast.parse(mutate(mutant, module, read_source(module)))
-        compile(mutated, module, "exec")
+    for name in mutant.modules():
+        original, mutated = MODULES[name], Module(name, mutate(mutant, name, MODULES[name].text))
+        compile(mutated.tree, name, "exec")
         # Compare syntax trees, so that a change to whitespace or comments does not count as a mutation.
-        assert not is_same_syntax(mutated, parse_source(module)), module
+        assert not is_same_syntax(mutated.tree, original.tree), name
+        assert [*find_misfits(original, mutated, definitions)] == [], name
+
+
+@pytest.mark.integration
+def test_mutants_use_no_undefined_names(tmp_path: Path) -> None:
+    sources = {f"{each.name}-{name}": mutate(each, name, MODULES[name].text) for each in ALL for name in each.modules()}
+    assert find_undefined_names(sources | {"broken": "print(x)"}, tmp_path) == ["broken: Undefined name `x`"]
+
+
+@pytest.mark.parametrize(
+    "statement", ["return", "self.gone", "x.gone", "self.get_x()", "x.get_x(1, 2)", "x.get_x(y=1)", "A(1)"]
+)
+def test_lint_reports_code_that_does_not_fit(statement: str) -> None:
+    original = Module("a", "class A:\n def get_x(self, x) -> int:\n  return x")
+    mutated = Module("a", original.text.replace("return x", statement))
+    assert len([*find_misfits(original, mutated, Definitions([original]))]) == 1
+
+
+def test_every_mutant_names_an_existing_check() -> None:
+    checkers = [module for name, module in MODULES.items() if name.startswith("quorate.lab.")]
+    checkers += read_modules(ROOT / "tests/support/two_phase_commit").values()
+    strings = {part for module in checkers for part in module.text.split('"')}
+    computed = {"session read", "bounded read", "error KeyError", "error AssertionError", "hang"}
+    for mutant in ALL:
+        assert len(mutant.checks) == 1 or not any(map(is_test, mutant.checks)), mutant.name
+    for check in {check for mutant in ALL for check in mutant.checks} - strings - computed:
+        path, _, test = check.partition("[")[0].partition("::")
+        assert test and f"def {test}(" in (ROOT / path).read_text(encoding="utf-8"), check
 
 
 def test_whitespace_and_comments_do_not_change_syntax() -> None:
