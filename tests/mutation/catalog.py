@@ -15,6 +15,7 @@ from tests.mutation.consensus_mutants import (
     two_phase_commit,
     zab,
 )
+from tests.mutation.edge_case_mutants import late_messages, paging, partial_batches, permissions, transactions
 from tests.mutation.mutant import Mutant
 from tests.mutation.node_mutants import groups, health, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
@@ -62,6 +63,11 @@ ALL: Final[tuple[Mutant, ...]] = (
     *eventual.MUTANTS,
     *routing.MUTANTS,
     *consul.MUTANTS,
+    *transactions.MUTANTS,
+    *permissions.MUTANTS,
+    *late_messages.MUTANTS,
+    *partial_batches.MUTANTS,
+    *paging.MUTANTS,
 )
 
 MUTANTS: Final[Mapping[str, Mutant]] = MappingProxyType({mutant.name: mutant for mutant in ALL})

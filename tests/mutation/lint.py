@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import builtins
 import collections
 import json
 import random
@@ -19,14 +20,17 @@ from inspect import Parameter, Signature
 from pathlib import Path
 from typing import Final
 
+from quorate.net.wire.etcd import etcd_pb2 as pb
 from tests.support.source_modules import Module
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 _LIBRARIES: Final = (
-    *(type, int, str, bytearray, list, dict, set, range, collections.deque, random.Random),
+    *(builtins, type, int, str, bytearray, list, dict, set, range, collections.deque, random.Random),
     *(asyncio, asyncio.AbstractEventLoop, asyncio.Task, asyncio.Event, asyncio.Transport),
 )
-_LIBRARY_NAMES: Final = frozenset(name for library in _LIBRARIES for name in dir(library))
+_LIBRARY_NAMES: Final = frozenset(name for library in _LIBRARIES for name in dir(library)) | {
+    *pb.Compare.CompareResult.keys()
+}
 """Attributes that need no definition in Quorate, and whose signatures are unknown."""
 
 
@@ -79,7 +83,7 @@ def find_misfits(original: Module, mutated: Module, known: Definitions) -> Itera
         elif isinstance(node, ast.Return) and node.value is None and needs_value:
             yield "return without a value"
         elif isinstance(node, ast.Attribute) and node.attr not in own.names:
-            if _name_of(node.value) == "self" and not inherits:
+            if _name_of(node.value) == "self" and not inherits and not node.attr.startswith("__"):
                 yield f"unknown attribute {ast.unparse(node)}"
             elif not (node.attr in known.names or node.attr in _LIBRARY_NAMES or f".{node.attr}" in original.text):
                 yield f"unknown attribute {node.attr}"

@@ -47,10 +47,18 @@ class RecordedCluster(SimCluster):
     """Three servers, with a record of their steps."""
 
     def __init__(self, protocol: str) -> None:
-        configs = [server.config for server in make_cluster(PROTOCOLS[protocol], len(NODES)).servers.values()]
-        super().__init__(PROTOCOLS[protocol], configs, Random)
+        servers = make_cluster(PROTOCOLS[protocol], len(NODES), max_log_cache_bytes=1).servers
+        super().__init__(PROTOCOLS[protocol], [server.config for server in servers.values()], Random)
         self.steps: list[tuple[NodeId, Event, Effects]] = []
         self.step_observers.append(lambda server, *step: self.steps.append((server.config.node_id, *step)))
+
+    def step(self, node: NodeId, event: Event) -> Effects:
+        super().step(node, SnapshotReceived(node, 0, 0, 0, b""))  # An invalid event only updates the replica's clock.
+        self.before_step(node, event)
+        return super().step(node, event)
+
+    def before_step(self, node: NodeId, event: Event) -> None:
+        pass
 
 
 class DisturbedCluster(RecordedCluster):
@@ -62,14 +70,13 @@ class DisturbedCluster(RecordedCluster):
         self._term_step = NODE_ID_LIMIT if protocol == "paxos" else 1  # An earlier ballot of the same owner.
         self._late: dict[NodeId, dict[type, Receive | SnapshotReceived]] = {node: {} for node in NODES}
 
-    def step(self, node: NodeId, event: Event) -> Effects:
+    def before_step(self, node: NodeId, event: Event) -> None:
         if isinstance(event, SnapshotReceived):
             term = event.term - self._term_step
             self._late[node][type(event)] = structs.replace(event, term=term, index_term=min(term, event.index_term))
         elif isinstance(event, Receive) and not isinstance(event.message, VALID_IN_ANY_EPOCH):
             self._late[node][type(event.message)] = structs.replace(event, message=self._backdate(event.message))
         replica = self.servers[node].running()
-        replica.step(SnapshotReceived(node, 0, 0, 0, b""), self.now_ms)  # An invalid event only updates the clock.
         before = replica.status(), replica.deadline_ms()
         for kind, late in self._late[node].items():
             # A granted pre-vote names the next term, so one for the current term is late too.
@@ -81,7 +88,6 @@ class DisturbedCluster(RecordedCluster):
                 for send in (*effects.messages, *effects.messages_after_persist):
                     assert isinstance(send.message, REJECTIONS) or not getattr(send.message, "granted", True), late
         assert (replica.status(), replica.deadline_ms()) == before
-        return super().step(node, event)
 
     def _backdate(self, message: Any) -> Any:
         """Reduce every term in a message, so that it stays valid."""
@@ -111,8 +117,10 @@ def run_history(cluster: SimCluster) -> None:
     """Go through transfers, reads, a failover with a conflicting entry, a lost entry, a snapshot and a restart."""
     elect(cluster, 3)
     for leader, target in ((3, 2), (2, 3)):
+        cluster.step(leader, Propose(b"missed"))
+        run_for(cluster, 0, isolated=1)
         cluster.step(leader, TransferLeadership(target))
-        run_for(cluster, 1)
+        run_for(cluster, 2)
         for node in NODES:
             cluster.step(node, ReadIndex(target))
         cluster.step(target, Propose(b"committed"))

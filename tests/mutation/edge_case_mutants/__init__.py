@@ -1,0 +1,1 @@
+"""Mutants that need a situation which random runs rarely produce. Each names an exhaustive test as its check."""
