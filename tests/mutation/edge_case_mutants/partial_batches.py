@@ -48,8 +48,8 @@ MUTANTS: Final = (
         check=f"{_MOVE_TESTS}::test_move_outlasts_an_outage",
     ),
     Mutant(
-        "read_served_from_partial_entry",
-        "An entry is applied as a whole: a read runs as soon as the entry at its read index has started",
+        "partial_entry_counts_as_applied",
+        "An entry is applied as a whole: the applied index advances as soon as an entry has started",
         (
             Change(
                 _GROUP,

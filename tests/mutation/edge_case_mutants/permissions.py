@@ -30,18 +30,6 @@ MUTANTS: Final = (
         check=f"{_ETCD_TESTS}::test_request_needs_its_whole_range",
     ),
     Mutant(
-        "range_stream_checks_first_key",
-        "A request needs its whole range: RangeStream checks only its first key",
-        (
-            Change(
-                _RANGE_STREAMS,
-                "check_read(self._request.key, self._request.range_end)",
-                "check_read(self._request.key)",
-            ),
-        ),
-        check=f"{_ETCD_TESTS}::test_request_needs_its_whole_range",
-    ),
-    Mutant(
         "compare_checks_first_key",
         "A request needs its whole range: a comparison checks only its first key",
         (Change(_ETCD_PERMISSIONS, "compare.key, compare.range_end", "compare.key"),),
@@ -64,6 +52,18 @@ MUTANTS: Final = (
         "A request needs its whole range: `prev_kv` needs read access only to the first key",
         (Change(_ETCD_PERMISSIONS, "check_read(request.key, request.range_end)", "check_read(request.key)"),),
         check=f"{_ETCD_TESTS}::test_request_needs_its_whole_range",
+    ),
+    Mutant(
+        "range_stream_checks_first_key",
+        "A stream needs its whole range: it continues while its first key is readable",
+        (
+            Change(
+                _RANGE_STREAMS,
+                "check_read(self._request.key, self._request.range_end)",
+                "check_read(self._request.key)",
+            ),
+        ),
+        check=f"{_ETCD_TESTS}::test_range_stream_ends_when_a_part_of_its_range_is_revoked",
     ),
     Mutant(
         "watch_checks_first_key",

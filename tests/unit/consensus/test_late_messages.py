@@ -128,6 +128,7 @@ def run_history(cluster: SimCluster) -> None:
     cluster.step(3, Propose(b"overwritten"))
     while cluster.leaders() == [3]:
         run_for(cluster, 1, isolated=3)
+    cluster.step(3, Propose(b"rejected"))
     run_for(cluster, 4)
     [leader] = cluster.leaders()
     for needs_snapshot in (False, True):
@@ -136,7 +137,8 @@ def run_history(cluster: SimCluster) -> None:
         if needs_snapshot:
             cluster.compact(leader, len(cluster.servers[leader].applied))
         run_for(cluster, 4)
-    cluster.step(3, ReadIndex(0))
+    for node in NODES:
+        cluster.step(node, ReadIndex(0 if node == 3 else 1))
     settle(cluster)
     cluster.crash(3)
     cluster.restart(3)

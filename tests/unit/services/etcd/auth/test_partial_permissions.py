@@ -162,6 +162,21 @@ def test_watch_needs_its_whole_range_for_as_long_as_it_runs() -> None:
     on_simulated_loop(scenario)
 
 
+def test_range_stream_ends_when_a_part_of_its_range_is_revoked() -> None:
+    async def scenario() -> None:
+        async with serving() as server:
+            calls = [server.start(pb.RangeRequest(key=key, range_end=end), RANGE_STREAM_PATH) for key, end in RANGES]
+            for call in calls:
+                call.unsent = 1 << 30  # The stream starts, and then waits for its client.
+            await asyncio.sleep(0.1)
+            await server.as_root(pb.AuthUserRevokeRoleRequest(name="ann", role="b"))
+            for bounds, call in zip(RANGES, calls, strict=True):
+                call.read_all()
+                assert await is_allowed(call) == (keys_in(*bounds) <= READABLE - keys_in(b"b", b"c")), bounds
+
+    on_simulated_loop(scenario)
+
+
 def test_lease_request_needs_all_attached_keys() -> None:
     async def scenario() -> None:
         async with serving() as server:
