@@ -140,7 +140,7 @@ class Network:
     async def on_wrong_shard(self, slot: int, shard: int) -> None:
         await asyncio.sleep(3)
 
-    async def request(self, shard: int, request: object, resend: bool = True) -> Any:
+    async def request(self, shard: int, request: object, resend: bool = True, **_: object) -> Any:
         def handle() -> Any:
             return asyncio.ensure_future(self.shards[shard].handlers[type(request)](request))
 
@@ -183,7 +183,7 @@ class Network:
                     if interval_s > 10:
                         shard.apply(Sweep(now_ms()))
                     shard.resolver.tick(now_ms())
-                    shard.participant.tick()
+                    shard.participant.tick(lambda _: self.shards[PRIMARY].is_up)
 
     async def recover(self) -> None:
         """Restart the shards that are down after a long outage, and wait until no attempt is left."""
