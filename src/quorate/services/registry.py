@@ -12,8 +12,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from quorate.services.config import ServiceConfig, ServiceContext
+from quorate.services.consul.agent.monitoring import CONSUL_MONITORING
 from quorate.services.consul.config import ConsulConfig
-from quorate.services.consul.monitoring import CONSUL_MONITORING
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.monitoring import ETCD_MONITORING
 from quorate.services.monitoring import ServiceMonitoring

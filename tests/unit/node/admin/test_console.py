@@ -16,6 +16,7 @@ from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.http1.messages import BadRequestError, Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
 from quorate.node.monitoring import event_log
+from quorate.node.monitoring.conditions import CONDITION_TYPES
 from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
 from quorate.node.monitoring.metrics import TRANSFER_REASONS
 from quorate.node.monitoring.stall_detector import StallCause
@@ -293,6 +294,13 @@ def test_translations_have_the_same_keys_and_placeholders(page: str) -> None:
 
     assert {key: placeholders(text) for key, text in english.items()} == {
         key: placeholders(text) for key, text in chinese.items()
+    }
+
+
+def test_every_displayed_condition_has_a_translation() -> None:
+    codes = {each.code for each in CONDITION_TYPES} - {"no_leader", "no_service", "peer_unreachable"}
+    assert {key for key in load_translations("en") if key.startswith("condition.")} == {
+        f"condition.{code}" for code in codes
     }
 
 

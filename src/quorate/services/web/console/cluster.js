@@ -76,9 +76,8 @@ function problemsOf(node, report) {
   return report.conditions
     .filter(({ code, severity }) => severity !== "info" && !ONE_SIDED_CODES.includes(code))
     .map(({ code, severity, subject, message }) => {
-      const key = `condition.${code}`;
-      const text = t(key, { node, subject, why: message.slice(message.indexOf(": ") + 2) });
-      return [severity === "critical" ? "bad" : "warn", text === key ? message : text];
+      const text = t(`condition.${code}`, { node, subject, why: message.slice(message.indexOf(": ") + 2) });
+      return [severity === "critical" ? "bad" : "warn", text.endsWith(`.${code}`) ? message : text];
     });
 }
 
