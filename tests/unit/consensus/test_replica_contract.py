@@ -26,7 +26,7 @@ from quorate.consensus.api.replica import (
     TransferLeadership,
     Wake,
 )
-from quorate.consensus.common.election_timeout import AdaptiveElectionTimeout
+from quorate.consensus.common.election_timeout import LATENCY_WINDOW, AdaptiveElectionTimeout
 from quorate.consensus.common.validation import MAX_TERM_JUMP, MAX_TERM_OR_INDEX
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.paxos.ballots import NODE_ID_LIMIT, make_ballot
@@ -270,7 +270,7 @@ def test_quorum_contact_is_the_send_time_of_the_acknowledged_round(protocol: str
 
 def test_slow_round_trips_raise_the_election_timeout_on_all_servers(protocol: str) -> None:
     cluster = cluster_with_leader(protocol, 3, heartbeat_interval_ms=80)
-    for _ in range(20):
+    for _ in range(LATENCY_WINDOW - 1):
         cluster.tick(3)
         cluster.now_ms += 60
         settle(cluster)
@@ -279,6 +279,16 @@ def test_slow_round_trips_raise_the_election_timeout_on_all_servers(protocol: st
         assert isinstance(timeout_ms, int) and 1100 <= timeout_ms <= 1200
     cluster.now_ms += 1000
     assert not cluster.step(1, Tick()).messages and not cluster.step(2, Tick()).messages
+
+
+def test_steady_latency_keeps_the_election_timeout_short_on_all_servers(protocol: str) -> None:
+    cluster = cluster_with_leader(protocol, 3, heartbeat_interval_ms=80)
+    for _ in range(LATENCY_WINDOW + 2):
+        cluster.tick(3)
+        cluster.now_ms += 60
+        settle(cluster)
+    for server in cluster.servers.values():
+        assert server.running().status().protocol_state["election_timeout_ms"] == 400 + 2 * 60
 
 
 def test_follower_with_a_slow_disk_still_responds_to_a_new_leader(protocol: str) -> None:

@@ -116,8 +116,8 @@ both committed and durable on this server.
     not ignore it. If the transfer takes longer than an election timeout, the leader accepts proposals again. If the
     target turns out to be leaving, the leader picks another one. Should both campaign, they compete like any two
     candidates.
-14. *The election timeout adapts to the network.* It is 20 round trips, within configured bounds. The leader measures
-    and smooths the round-trip time and includes it in each `AppendEntries`.
+14. *The election timeout adapts to the network.* The leader derives it from the round-trip times and includes it in
+    each `AppendEntries`. On slow links, pre-votes often cross, and the lower ID then yields to avoid a split vote.
 15. *Heartbeats are aligned to multiples of the interval*, so that the heartbeats of all groups on a node share a frame.
 """
 

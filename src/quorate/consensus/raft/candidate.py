@@ -19,12 +19,16 @@ class Candidate(BaseCandidate[RaftState]):
         super().__init__(state, pre_vote)
         assert pre_vote or state.voted_for == state.node_id
         self.term = state.term + 1 if pre_vote else state.term
+        self.has_yielded = False
+        """Whether this pre-candidate leaves the election to a rival. It tries again when its pre-vote times out."""
         request = RequestVote(self.term, state.log.last_index, state.log.last_term, pre_vote, transfer)
         for voter in state.voters:
             if voter != state.node_id:
                 state.send(voter, request)
 
     def receive_vote(self, sender: NodeId, message: RequestVoteResponse) -> None:
+        if self.has_yielded:
+            return
         if message.pre_vote == self.pre_vote and (not message.granted or message.term == self.term):
             self._votes.setdefault(sender, message.granted)
 

@@ -44,6 +44,7 @@ class RaftReplica(PreVoteReplica[RaftState]):
 
     def __init__(self, config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> None:
         super().__init__(RaftState(config, recovered, random, now_ms))
+        self._yielded_term = -1
 
     def _protocol_state(self) -> dict[str, int | str]:
         state, role = self._state, self._role
@@ -132,8 +133,20 @@ class RaftReplica(PreVoteReplica[RaftState]):
             assert isinstance(self._role, Follower)
             state.vote_for(sender)
             self._role.wait_for_election()
+        elif granted:
+            self._break_tie(sender)
         term = message.term if granted else state.term
         state.send(sender, RequestVoteResponse(term, granted, message.pre_vote))
+
+    def _break_tie(self, rival: NodeId) -> None:
+        """On slow links, let only the higher ID continue if two pre-votes cross, because both would split the vote.
+
+        Random timeouts rarely collide on fast links. A server yields once per term, as its rival may be unable to win.
+        """
+        state, role = self._state, self._role
+        should_yield = state.timing.extension_ms > 0 and rival > state.node_id and self._yielded_term != state.term
+        if should_yield and isinstance(role, Candidate) and role.pre_vote:
+            role.has_yielded, self._yielded_term = True, state.term
 
     def _can_grant_vote(self, sender: NodeId, message: RequestVote) -> bool:
         """Return whether `sender` may have this server's vote.

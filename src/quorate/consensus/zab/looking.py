@@ -15,7 +15,7 @@ Four cases need special handling:
   election (`Notification.looking` is false), and this server follows it.
 - Votes for a server that has since voted for another server do not elect it.
 - A server that was chosen but could not gather a quorum deprioritizes itself for a while. Otherwise the others would
-  keep choosing it.
+  keep choosing it. So does every server that has heard from no quorum, or they would be chosen one after the other.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ class Looking:
         self.state = state
         self.vote: Vote
         self._votes: dict[NodeId, Vote]
+        self._heard = {state.node_id}
+        """The servers that have sent a vote, in any round."""
         self._announced_winner: Vote | None
         """The vote of a server that has announced its own election."""
         self.election_deadline_ms = state.now_ms + state.random_election_duration_ms()
@@ -68,7 +70,7 @@ class Looking:
     def tick(self) -> bool:
         """Resend the vote if that is due, since notifications can be lost, and return whether to start a new round."""
         if self.state.now_ms >= self.election_deadline_ms:
-            if self.vote.node == self.state.node_id:
+            if self.vote.node == self.state.node_id or not self.state.quorum.is_quorum(self._heard):
                 self.state.deprioritize()
             return True
         if self.state.now_ms >= self.resend_deadline_ms:
@@ -78,6 +80,7 @@ class Looking:
     def receive(self, sender: NodeId, message: Notification) -> None:
         """Count a peer's vote, and adopt and broadcast it if it is better than this server's vote."""
         state = self.state
+        self._heard.add(sender)
         if message.round < state.election_round:
             if message.looking:
                 self.send_vote(sender)

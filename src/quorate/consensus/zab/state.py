@@ -107,7 +107,7 @@ class ZabState(LogState):
         return self.current_epoch == self.accepted_epoch
 
     def deprioritize(self) -> None:
-        """Rank this server last in the next elections, because it had the best vote but could not gather a quorum.
+        """Rank this server last in the next elections, because it could not gather a quorum.
 
         It may be partitioned from servers that received its vote indirectly, and would then keep them from ever
         electing a leader.

@@ -186,13 +186,24 @@ def test_vote_is_withheld_while_the_leader_is_alive_except_for_a_transfer() -> N
 def test_votes_are_withheld_for_the_whole_adaptive_election_timeout() -> None:
     cluster = make_cluster(RAFT, 3, heartbeat_interval_ms=80)
     elect(cluster, 1)
-    for _ in range(20):
+    for _ in range(10):
         cluster.tick(1)
         cluster.now_ms += 60
         settle(cluster)
     cluster.now_ms += 1000
     # This keeps a node with an outdated, shorter timeout from deposing the leader.
     assert not cluster.step(2, Receive(3, RequestVote(2, 9, 1, True))).messages
+
+
+def test_lower_id_yields_once_if_pre_votes_cross_on_slow_links() -> None:
+    cluster = make_cluster(RAFT, 3)
+    elect(cluster, 1)
+    cluster.step(2, Receive(1, AppendEntries(1, 1, 1, 1, 0, (), timeout_extension_ms=160)))
+    for expected_term in (1, 2):
+        cluster.tick(2)
+        cluster.step(2, Receive(3, RequestVote(2, 1, 1, True)))
+        cluster.step(2, Receive(3, RequestVoteResponse(2, True, True)))
+        assert cluster.servers[2].running().status().term == expected_term
 
 
 def test_learner_grants_a_vote_request() -> None:

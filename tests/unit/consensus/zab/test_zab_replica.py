@@ -409,3 +409,14 @@ def test_new_member_learns_the_initial_configuration_from_a_snapshot() -> None:
     effects = server.step(SnapshotReceived(1, 1, 2, 1, initial_config.encode()), 0)
     assert effects.install is not None
     assert server.configuration() == initial_config
+
+
+@pytest.mark.parametrize(("senders", "is_deprioritized"), [((2,), True), ((2, 3), False)])
+def test_server_that_hears_no_quorum_ranks_itself_last(senders: tuple[int, ...], is_deprioritized: bool) -> None:
+    cluster = make_cluster(PROTOCOL, 5)
+    cluster.tick(1)
+    for sender in senders:
+        cluster.step(1, Receive(sender, Notification(0, 1, Vote(0, 0, 0, sender), True)))
+    cluster.now_ms += 1000
+    vote = Vote(0, 0, 0, 1, is_deprioritized)
+    assert cluster.step(1, Tick()).messages[0].message == Notification(0, 2, vote, True)

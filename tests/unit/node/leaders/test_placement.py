@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from itertools import permutations
 
@@ -10,6 +11,7 @@ import pytest
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import NodeConfig, PlacementConfig
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.services.membership.commands import SetLeaderZone
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 pytestmark = pytest.mark.integration
@@ -87,7 +89,7 @@ def test_silent_leader_is_replaced_quickly_over_slow_links(protocol: str) -> Non
     cluster = ZonedCluster(protocol=protocol, round_trip_s=0.15)
     leader, *others = cluster.leader_first()
     cluster.lose_power(leader)
-    cluster.wait_for_leaders({*others}, 2.9)
+    cluster.wait_for_leaders({*others}, 2.2)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -100,6 +102,22 @@ def test_connectivity_outranks_the_preferred_zone(protocol: str) -> None:
     cluster.assert_stable(8)
     cluster.heal(preferred, leader)
     cluster.wait_for_leaders({preferred}, 15)
+
+
+def test_move_to_a_distant_zone_fails_no_forwarded_write() -> None:
+    cluster = ZonedCluster(round_trip_s=0.15)
+    frontends = {node: each.cluster_frontend for node, each in cluster.nodes.items() if each.cluster_frontend}
+    writer, preferred = (node for node, frontend in frontends.items() if frontend.leadership.leader != node)
+
+    async def write() -> None:
+        writes = []
+        for _ in range(300):
+            writes.append(frontends[writer].submit(SetLeaderZone(str(preferred))))
+            await asyncio.sleep(0.025)
+        await asyncio.gather(*writes)
+
+    cluster.simulation.run(cluster.machine(writer), write())
+    cluster.wait_for_leaders({preferred}, 1)
 
 
 def test_leaders_gather_in_one_core_if_no_node_reaches_more_members() -> None:
