@@ -319,8 +319,8 @@ MUTANTS: Final = (
         ),
         Change(
             _LOOKING,
-            "if self.vote.node == self.state.node_id:",
-            "if self.vote is not None and self.vote.node == self.state.node_id:",
+            "if self.vote.node == self.state.node_id or",
+            "if (self.vote is not None and self.vote.node == self.state.node_id) or",
         ),
         Change(
             _REPLICA,

@@ -46,7 +46,10 @@ def test_leader_is_cut_off_from_one_follower_after_the_other(protocol: str) -> N
     cluster, group, (leader, stale, current) = sleeping_group(protocol)
     cluster.partition(leader, stale)
     cluster.append(group, b"two")
-    cluster.pass_time(5)
+    cluster.partition(current, stale)  # Otherwise the leadership would move to the node that reaches both.
+    cluster.pass_time(3)
+    cluster.heal(current, stale)
+    cluster.pass_time(3)
     assert cluster.leader(group) == leader
     cluster.partition(leader, current)
     wait_for_leader_among(cluster, group, [stale, current], 4 * TIMEOUT_S)
@@ -85,11 +88,11 @@ def test_sleeping_peers_are_not_reported_as_down(protocol: str) -> None:
 @pytest.mark.integration
 def test_leadership_moves_to_a_follower_that_was_unreachable_during_sleep(protocol: str) -> None:
     """cockroachdb/cockroach#103828: the follower stayed marked as behind, so that transfers to it were refused."""
-    cluster, group, (leader, follower, _) = sleeping_group(protocol)
-    cluster.partition(leader, follower)
-    cluster.pass_time(3)
-    cluster.heal(leader, follower)
-    cluster.pass_time(3)
+    cluster, group, (leader, follower, other) = sleeping_group(protocol)
+    for change in (cluster.partition, cluster.heal):
+        change(leader, follower)
+        change(other, follower)
+        cluster.pass_time(3)
     wait_until_asleep(cluster)
     transfer = cluster.nodes[leader].leader_transfer.transfer(cluster.replica(leader, group), "request", "", follower)
     assert cluster.simulation.run(cluster.machine(leader), transfer) is None

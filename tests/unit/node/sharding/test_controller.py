@@ -217,6 +217,9 @@ def test_leaders_are_balanced_after_a_failure_and_then_left_asleep() -> None:
     cluster.wait_for(lambda: cluster.leaders() == {0: 3, 2: 3} or None)
     cluster.start_and_wait(1)
     cluster.wait_for(lambda: cluster.leaders() == dict.fromkeys(range(3), 2) or None)
+    # A corruption check that overlaps a transfer keeps its group awake until it times out.
+    checkers = [group.corruption_checker for node in cluster.nodes.values() for group in node.groups()]
+    cluster.wait_for(lambda: not any(checker.is_checking() for checker in checkers) or None)
     cluster.pass_time(3)
     groups = [cluster.replica(0, group) for group in cluster.shard_groups()]
     terms = [group.leadership.term for group in groups]
