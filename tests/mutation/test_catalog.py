@@ -75,7 +75,7 @@ def test_every_mutant_names_an_existing_check() -> None:
     checkers = [module for name, module in MODULES.items() if name.startswith("quorate.lab.")]
     checkers += read_modules(ROOT / "tests/support/two_phase_commit").values()
     strings = {part for module in checkers for part in module.text.split('"')}
-    computed = {"session read", "bounded read", "error KeyError", "error AssertionError", "hang"}
+    computed = {"session read", "bounded read", "error AssertionError", "hang"}
     for mutant in ALL:
         assert len(mutant.checks) == 1 or not any(map(is_test, mutant.checks)), mutant.name
     for check in {check for mutant in ALL for check in mutant.checks} - strings - computed:

@@ -287,7 +287,7 @@ MUTANTS: Final = (
 """,
             "",
         ),
-        check="error KeyError",
+        check="agreement",
     ),
     _shop(
         "take_over_without_all_records",

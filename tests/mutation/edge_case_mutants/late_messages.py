@@ -7,14 +7,19 @@ from typing import Final
 from tests.mutation.mutant import Change, Mutant
 
 _DISCOVERY: Final = "quorate.consensus.zab.discovery"
+_EXPIRY: Final = "quorate.services.common.expiry"
+_FORWARDER: Final = "quorate.services.objects.routing.leader_forwarder"
 _PAXOS: Final = "quorate.consensus.paxos.replica"
 _RAFT: Final = "quorate.consensus.raft.replica"
 _READ_INDEX: Final = "quorate.consensus.common.read_index"
+_SHARD_CLIENT: Final = "quorate.services.objects.routing.shard_client"
 _STORE: Final = "quorate.services.objects.store.store"
 _TWO_PHASE: Final = "quorate.services.objects.store.two_phase"
 _ZAB: Final = "quorate.consensus.zab.replica"
 
 _CONSENSUS_TESTS: Final = "tests/unit/consensus/test_late_messages.py"
+_EXPIRY_TESTS: Final = "tests/unit/services/common/test_expiry.py"
+_ROUTING_TESTS: Final = "tests/unit/services/objects/routing/test_late_responses.py"
 _STORE_TESTS: Final = "tests/unit/services/objects/test_late_commands.py"
 
 MUTANTS: Final = (
@@ -89,6 +94,24 @@ MUTANTS: Final = (
         "Linearizable reads: a duplicate response completes a later read",
         (Change(_READ_INDEX, "self._expiry_ms.pop(read_id, None) is not None", "bool(self._expiry_ms)"),),
         check=f"{_CONSENSUS_TESTS}::test_duplicates_confirm_no_new_read_and_commit_no_new_entry",
+    ),
+    Mutant(
+        "late_read_index_starts_expiry",
+        "Only a current leader expires sessions: the read index of an earlier term starts the timers",
+        (Change(_EXPIRY, "is_confirmed and term == self._leader_term", "is_confirmed"),),
+        check=f"{_EXPIRY_TESTS}::test_read_index_of_an_earlier_term_starts_no_tracking",
+    ),
+    Mutant(
+        "late_refusal_ends_next_attempt",
+        "Definite errors: the refusal of an earlier attempt counts for the current one",
+        (Change(_FORWARDER, "attempt != pending.attempts or ", ""),),
+        check=f"{_ROUTING_TESTS}::test_call_with_an_unanswered_attempt_has_an_unknown_outcome",
+    ),
+    Mutant(
+        "late_refusal_repeats_prepare",
+        "At most once: a former leader's refusal resends a request that the new leader has received",
+        (Change(_SHARD_CLIENT, "elif sender != pending.node:", "elif False:"),),
+        check=f"{_ROUTING_TESTS}::test_late_responses_neither_complete_nor_repeat_a_request_that_must_run_once",
     ),
     Mutant(
         "abort_record_expires_at_deadline",

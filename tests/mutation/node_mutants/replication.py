@@ -207,7 +207,7 @@ MUTANTS: Final = (
                 "term = self.log.term_at(index) or 0",
             ),
         ),
-        check=("snapshot", "log matching", "node failed"),
+        check="snapshot",
     ),
     Mutant(
         "stores_compared_at_different_indexes",
@@ -219,6 +219,6 @@ MUTANTS: Final = (
                 "if not self._holds_partial_entry():",
             ),
         ),
-        check=("false corruption alarm", "node failed"),
+        check="node failed",
     ),
 )

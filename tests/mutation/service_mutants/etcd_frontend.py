@@ -66,7 +66,7 @@ MUTANTS: Final = (
             return cost
 """,
         ),
-        check=("invalid requests", "liveness"),
+        check="liveness",
     ),
     _etcd(
         "unknown_outcome_reported_as_rejected",

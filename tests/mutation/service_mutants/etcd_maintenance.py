@@ -12,6 +12,7 @@ _LOCK_ELECTION: Final = "quorate.services.etcd.rpc.lock_election"
 _EXPORT: Final = "quorate.services.etcd.store.export"
 _MEMBERSHIP_STORE: Final = "quorate.services.membership.store"
 _OPERATIONS: Final = "quorate.node.admin.operations"
+_MAINTENANCE_TESTS: Final = "tests/unit/services/etcd/rpc/test_maintenance.py"
 
 
 def _etcd(name: str, description: str, *changes: Change, check: Check) -> Mutant:
@@ -31,7 +32,7 @@ MUTANTS: Final = (
         Change(
             _MEMBERSHIP_STORE, "if other.node != node and normalize_address(other.address) == normalized:", "if False:"
         ),
-        check=("members", "error KeyError"),
+        check=f"{_MAINTENANCE_TESTS}::test_member_update_rejects_changed_or_duplicate_peer_url",
     ),
     _etcd(
         "hash_skips_tombstones",

@@ -88,6 +88,15 @@ def test_new_leader_grants_the_timeout_plus_the_margin() -> None:
     Harness(2).elect(1).assert_expires_after(TIMEOUT_MS + MARGIN_MS, [1, 2])
 
 
+@pytest.mark.parametrize("later", [Leadership(Role.FOLLOWER, 2, 2, False), Leadership(Role.LEADER, 1, 3, True)])
+def test_read_index_of_an_earlier_term_starts_no_tracking(later: Leadership) -> None:
+    harness = Harness(1)
+    harness.manager.on_leadership_change(Leadership(Role.LEADER, 1, 1, True))
+    harness.manager.on_leadership_change(later)
+    harness.read_callbacks[0](True)
+    assert not harness.manager.is_tracking()
+
+
 def test_renewal_does_not_cancel_the_margin() -> None:
     """The previous leader may confirm a later keep-alive of the same id until the margin has passed."""
     harness = Harness(1).elect(1)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.mutation.consensus_mutants.two_phase_commit import MUTANTS
 from tests.mutation.mutant import Mutant
+from tests.mutation.records import SEEDS_FILE, read_seeds
 from tests.support.paths import ROOT
 from tests.support.two_phase_commit.shop import FAULT_PROFILES, FaultProfile, run
 
@@ -50,8 +51,9 @@ def test_there_are_enough_mutants_and_their_names_are_unique() -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_seeds_detect_mutant(mutant: Mutant) -> None:
+    first_seed = read_seeds(SEEDS_FILE).get(mutant.name, 0)  # The worker stops at the first failure of any check.
     process = subprocess.run(
-        [sys.executable, "-m", "tests.mutation.worker", mutant.name, *map(str, range(SEEDS))],
+        [sys.executable, "-m", "tests.mutation.worker", mutant.name, *map(str, range(first_seed, SEEDS))],
         cwd=ROOT,
         capture_output=True,
         text=True,
