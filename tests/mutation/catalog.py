@@ -26,6 +26,7 @@ from tests.mutation.service_mutants import (
     etcd_maintenance,
     etcd_store,
     eventual,
+    http_clients,
     objects,
     recipes,
     routing,
@@ -69,6 +70,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *late_messages.MUTANTS,
     *partial_batches.MUTANTS,
     *paging.MUTANTS,
+    *http_clients.MUTANTS,
 )
 
 MUTANTS: Final[Mapping[str, Mutant]] = MappingProxyType({mutant.name: mutant for mutant in ALL})

@@ -49,6 +49,8 @@ from quorate.node.monitoring.conditions import (
 )
 from quorate.services.registry import SERVICES
 
+ENDPOINT_STAGGER_S = 1.0
+"""The head start of an endpoint over the next. It allows for the several connections that a client port needs."""
 STATUS_TIMEOUT_S = 2.0
 MAX_CONCURRENT_QUERIES = 40
 
@@ -725,20 +727,42 @@ def _membership_freshness(status: NodeStatus) -> tuple[bool, int]:
     return status.state == "member" and version > 0, version
 
 
-async def query_first_endpoint(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
-    """Return the admin address and status of the first endpoint that responds, or raise `AdminRequestError`."""
-    errors: list[str] = []
-    for endpoint in endpoints.addresses:
-        try:
-            admin, status = await _query_endpoint(endpoint, endpoints.credentials)
-            admin_addresses(status)
-        except AccessDeniedError as error:
-            raise AccessDeniedError(f"{endpoint}: {error}") from error
-        except AdminRequestError as error:
-            errors.append(f"{endpoint}: {error}")
-            continue
-        return admin, status
-    raise AdminRequestError("; ".join(errors))
+async def query_first_endpoint(endpoints: Endpoints, *, prefers_leader: bool = False) -> tuple[Address, NodeStatus]:
+    """Return the admin address and status of the first endpoint that responds, or raise `AdminRequestError`.
+
+    The queries are staggered and overlap, so a silent endpoint costs little time. With `prefers_leader`, a node that
+    knows no leader is returned only if no other endpoint knows one.
+    """
+    untried = [*dict.fromkeys(endpoints.addresses)]
+    errors = dict.fromkeys(untried, "")
+    queries: dict[asyncio.Task[tuple[Address, NodeStatus]], Address] = {}
+    leaderless: tuple[Address, NodeStatus] | None = None
+    try:
+        while untried or (queries and leaderless is None):
+            if untried:
+                endpoint = untried.pop(0)
+                queries[asyncio.create_task(_query_endpoint(endpoint, endpoints.credentials))] = endpoint
+            await asyncio.wait(queries, timeout=ENDPOINT_STAGGER_S, return_when=asyncio.FIRST_COMPLETED)
+            for query in [query for query in queries if query.done()]:
+                endpoint = queries.pop(query)
+                try:
+                    admin, status = query.result()
+                    admin_addresses(status)
+                except AdminRequestError as error:
+                    errors[endpoint] = f"{endpoint}: {error}"
+                    if isinstance(error, AccessDeniedError) and leaderless is None:
+                        raise AccessDeniedError(errors[endpoint]) from error
+                else:
+                    if status.leader is not None or not prefers_leader:
+                        return admin, status
+                    leaderless = leaderless or (admin, status)
+    finally:
+        for query in queries:
+            query.cancel()
+        await asyncio.gather(*queries, return_exceptions=True)
+    if leaderless is None:
+        raise AdminRequestError("; ".join(errors.values()))
+    return leaderless
 
 
 def admin_addresses(status: NodeStatus) -> dict[int, Address | None]:

@@ -101,9 +101,9 @@ def to_command_error(error: AdminRequestError) -> CliError:
 
 
 async def find_node(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
-    """Return the admin address and status of the first endpoint that responds, or raise `CliError`."""
+    """Return the admin address and status of an endpoint, preferably one with a leader, or raise `CliError`."""
     try:
-        return await query_first_endpoint(endpoints)
+        return await query_first_endpoint(endpoints, prefers_leader=True)
     except AdminRequestError as error:
         raise to_command_error(error) from error
 

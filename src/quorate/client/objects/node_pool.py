@@ -36,6 +36,8 @@ DEFAULT_ADDRESS: Final = "http://localhost:8000"
 MAX_DISCOVERY_INTERVAL_S: Final = 60.0
 MAX_RECHECK_INTERVAL_S: Final = 10.0
 """The longest time between the probes of a node that requests would prefer, but that the client has left."""
+MAJORITY_LEVELS: Final = ("quorum", "all")
+"""Requests at these levels need no leader, but avoid a node without one, which is probably in a minority."""
 REQUIRE_LEADER: Final[Mapping[str, str]] = MappingProxyType({"quorate-require-leader": "true"})
 """Makes a node without a leader reject a request immediately, which leaves time to try the other nodes."""
 
@@ -150,12 +152,13 @@ class NodePool:
             return None
         replica = self.slots.replica_of(slot) if slot is not None and self.slots else None
         preferred = self._eventual_nodes.get(level, self._configured[0])
+        required = Health.HEALTHY if level in MAJORITY_LEVELS else Health.LEADERLESS
         for node in (replica, preferred):
-            if node is not None and node.zone == self._zone and self._check(node, Health.LEADERLESS):
+            if node is not None and node.zone == self._zone and self._check(node, required):
                 return node
-        required = Health.LEADERLESS if level == "one" else Health.HEALTHY
         for node in (*self._nearby, preferred):
-            if self._check(node, required):
+            # A node that is cut off may lack the writes that a session has made elsewhere.
+            if self._check(node, required if level == "one" else Health.HEALTHY):
                 self._eventual_nodes[level] = node
                 return node
         return None

@@ -23,7 +23,7 @@ import msgspec
 
 from quorate.client.objects.batcher import MAX_BATCHED_BYTES, Batch, Batcher
 from quorate.client.objects.errors import ProblemBody, error_from_problem, parse_problem
-from quorate.client.objects.node_pool import REQUIRE_LEADER, EventualConsistency, NodePool, ObjectsNode
+from quorate.client.objects.node_pool import MAJORITY_LEVELS, REQUIRE_LEADER, EventualConsistency, NodePool, ObjectsNode
 from quorate.client.objects.retry_state import NextStep, RetryState
 from quorate.client.objects.tracing import traced, with_trace_headers
 from quorate.client.shared.causal_session import CausalSession
@@ -257,7 +257,7 @@ class RequestSender:
         headers = {**self._nodes.auth_headers, "content-type": "application/json", "quorate-consistency": level}
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
             headers["quorate-token"] = str(session.token(slot))
-        needs_majority = level in ("quorum", "all")  # A node without a leader is probably cut off from the majority.
+        needs_majority = level in MAJORITY_LEVELS
         rotation = NodeRotation(self._nodes.failover, needs_leader=needs_majority)
         attempts = 0
         outage: QuorateError | None = None

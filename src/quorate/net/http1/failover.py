@@ -58,14 +58,15 @@ class HttpNode(Node):
 
     async def probe(self) -> bool:
         loop = asyncio.get_running_loop()
+        start_s = loop.time()
         try:
             has_leader = await self.has_leader()
-        except OSError:
-            self.probe_failed_at_s = loop.time()
-            raise
-        except asyncio.CancelledError:
-            self._probe_lost_at_s = loop.time()
-            self.client.close_idle()
+        except (OSError, asyncio.CancelledError) as error:
+            if loop.time() - start_s > MAX_SILENCE_S:
+                self._probe_lost_at_s = loop.time()
+                self.client.close_idle()
+            elif isinstance(error, OSError):
+                self.probe_failed_at_s = loop.time()
             raise
         # A new connection works where an old one did not, as after a reboot. The other old ones may never recover.
         for attempt in self.attempts:

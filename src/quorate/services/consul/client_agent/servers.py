@@ -152,7 +152,8 @@ class ServerPool:
         old, self._servers = self._servers, {}
         for address in dict.fromkeys((*self._configured, *addresses)):
             with suppress(ValueError):
-                self._servers[address] = old.pop(address, None) or _Server(address, self._tls, self._node_name)
+                server = old.pop(address) if address in old else _Server(address, self._tls, self._node_name)
+                self._servers[address] = server
         self._failover.set_nodes([*self._servers.values()])
         for server in old.values():
             server.client.close_idle()

@@ -423,8 +423,9 @@ class HttpListener:
         if request.path == "/-/nodes":
             # A client probes this path if its request is overdue, to learn whether another node would do better.
             awaited = self._executor.awaited_shards()
-            if all(map(self._locator.is_leaderless, awaited)):
-                return awaited
+            needed = awaited or [slots.shard for slots in self._locator.map.ranges]  # An idle node can be isolated too.
+            if all(map(self._locator.is_leaderless, needed)):
+                return needed
             return filter(self._locator.is_cut_off_from, awaited)
         if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
             return ()

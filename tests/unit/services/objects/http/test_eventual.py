@@ -266,7 +266,7 @@ def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
     assert all("quorate-token" not in request.headers for _, request in site.requests)
     assert site.receivers() == [0, 0]
     assert site.run(client.call_with("quorum", Cart.view, "b")) == 1
-    assert site.receivers() == [0, 1]
+    assert site.receivers() == [1]
     assert site.run(client.get(Cart, "b", consistency="quorum")).views.value == 1
     assert site.receivers() == [1]
     assert site.run(client.get(Cart, "b")).views.value == 0
@@ -279,6 +279,14 @@ def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
         site.run(client.get(Cart, "a", consistency="session"))
     with pytest.raises(quorate.Unavailable):  # The token covers the whole shard.
         site.run(client.get(Cart, "unrelated", consistency="session"))
+
+
+@pytest.mark.integration
+def test_idle_node_of_a_sharded_cluster_tells_probes_that_it_is_cut_off() -> None:
+    site = Site()
+    site.cluster.reshard(2)
+    site.isolate(0)
+    assert [site.send(node, "GET /-/nodes", require_leader="true").status for node in (0, 1)] == [503, 200]
 
 
 @pytest.mark.integration
