@@ -94,4 +94,10 @@ MUTANTS: Final = (
         "pass",
         "test_node_without_a_leader_ends_its_watches_and_confirmed_reads",
     ),
+    Mutant(
+        "partitioned_node_holds_connect_request",
+        "Availability: a ZooKeeper client waits for a leader on a node that is in read-only mode",
+        (Change("quorate.services.zookeeper.read_only", "elif self.is_active:", "elif False:"),),
+        check="tests/unit/services/zookeeper/test_read_only.py::test_connect_does_not_wait_in_read_only_mode",
+    ),
 )

@@ -57,9 +57,7 @@ async def is_refused(cluster: Cluster, request: ConnectRequest) -> bool:
 
 
 @pytest.mark.parametrize(("leaderless_s", "max_wait_s"), [(1.9, 1.5), (4, 0.1)], ids=["before", "after"])
-def test_connect_request_does_not_wait_for_a_leader_once_the_mode_starts(
-    leaderless_s: float, max_wait_s: float
-) -> None:
+def test_connect_does_not_wait_in_read_only_mode(leaderless_s: float, max_wait_s: float) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             owner = await lose_quorum(cluster, leaderless_s)

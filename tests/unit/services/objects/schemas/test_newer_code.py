@@ -86,6 +86,7 @@ class Shop(SynchronizedCluster):
         self.code = UserCode(definitions(source))
         self.boot(node)
         self.wait_until(lambda: node in self.routers() and self.has_verdict(node))
+        self.wait_until(lambda: all(self.nodes.nodes[peer].connectivity.reaches(node) for peer in self.routers()))
 
     def has_verdict(self, node: int) -> bool:
         return self.frontend(node).catalogue is not None or self.frontend(node).schemas.is_refused
