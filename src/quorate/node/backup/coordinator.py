@@ -76,7 +76,7 @@ class BackupCoordinator:
         self,
         members: ClusterStore,
         random: RandomSource,
-        send: Callable[[NodeId, BackupRequest], object],
+        send: Callable[[NodeId, BackupRequest], bool],
         is_reachable: Callable[[NodeId], bool],
     ) -> None:
         """`send` and `is_reachable` accept any member, including this node."""
