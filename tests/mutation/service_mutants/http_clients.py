@@ -35,7 +35,7 @@ MUTANTS: Final = (
         "finds_silent_nodes_in_turn",
         "the objects client does not probe the other nodes when one fails",
         Change("quorate.client.objects.node_pool", "if node.health >= Health.LEADERLESS:", "if False:"),
-        "test_other_write_is_sent_once_and_the_next_one_succeeds",
+        "test_failure_of_a_replica_reveals_that_the_current_node_is_silent_too",
     ),
     _mutant(
         "quorum_write_stays_in_minority",

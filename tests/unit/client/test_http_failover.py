@@ -249,6 +249,19 @@ def test_client_ignores_a_leader_that_only_its_peers_reach(servers: Servers, cap
     assert servers.settle(request) == {3}
 
 
+def test_failure_of_a_replica_reveals_that_the_current_node_is_silent_too(servers: Servers) -> None:
+    servers.hint, request = "replica=3", make_request("eventual-write")
+    assert servers.settle(request) == {3}
+    servers.silence(0, 3)
+
+    async def write_until_confirmed() -> None:
+        with pytest.raises(quorate.OutcomeUnknown):
+            await request()
+        await request()
+
+    servers.run(write_until_confirmed(), within_s=3)
+
+
 def test_watch_leaves_a_silent_zone(servers: Servers) -> None:
     watch = objects_client().watch(Tally, "a")
     assert servers.run(anext(watch)).node == 0
