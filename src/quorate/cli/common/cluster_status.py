@@ -787,7 +787,8 @@ async def _query_endpoint(endpoint: Address, credentials: Credentials) -> tuple[
     try:
         return endpoint, (await fetch_status(endpoint, credentials, STATUS_TIMEOUT_S)).status
     except AdminRequestError as error:
-        if str(error) == "connection refused" or isinstance(error, AccessDeniedError):
+        # A client port rejects the request at once, so silence would only repeat for each protocol.
+        if str(error) == "connection refused" or isinstance(error, AccessDeniedError | UnreachableError):
             raise
         try:
             admin = await discover_admin_address(endpoint, credentials, STATUS_TIMEOUT_S)

@@ -456,6 +456,15 @@ def test_zookeeper_client_port_is_accepted_as_endpoint() -> None:
     assert len(rows(result)) == 3
 
 
+def test_silent_endpoint_is_not_tried_as_a_client_port() -> None:
+    with (
+        patch("quorate.cli.common.cluster_status.fetch_status", side_effect=UnreachableError("no response")),
+        patch("quorate.cli.common.cluster_status.discover_admin_address") as discover,
+    ):
+        assert "no node responded" in run_status("127.0.0.1:1").output
+    discover.assert_not_called()
+
+
 def test_first_responding_endpoint_is_used() -> None:
     with fake_listener(lambda _: b"") as silent, fake_cluster(make_node_status) as admins:
         assert run_status(f"127.0.0.1:{silent}", admins[0]).exit_code == 0
