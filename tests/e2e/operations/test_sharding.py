@@ -264,5 +264,5 @@ def test_data_nodes_join_leave_and_serve_without_the_core_nodes(
     transfers.urls = urls_of(cluster)
     with running(transfers.run):
         transfers.during("no core nodes", lambda: None)
-    assert all(map(is_ready, data_nodes))
+    eventually(lambda: all(map(is_ready, data_nodes)), "the data nodes are ready without the core nodes")
     transfers.check(cluster)

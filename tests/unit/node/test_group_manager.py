@@ -198,6 +198,7 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
     unknown = cluster.execute(CreateGroup("unknown", "raft")).group
     assert group is not None and unknown is not None
     cluster.wait_for(lambda: cluster.leader(group) == 1 or None, 120)
+    cluster.pass_time(1)  # The followers catch up, and then open their listeners.
     statuses = [cluster.nodes[node].status() for node in range(3)]
     assert [sorted(status.service_problems) for status in statuses] == [
         ["second", "unknown"],

@@ -198,7 +198,7 @@ def test_nodes_with_other_tls_settings_leave_the_quorum_unknown(error: type[Exce
 
 @pytest.mark.parametrize("command", ["status", "doctor", "doctor --can-stop 0", "leader list", "member list"])
 def test_minority_side_does_not_claim_that_there_is_no_leader(command: str) -> None:
-    timeouts = []
+    timeouts: list[Address] = []
 
     async def fetch(address: Address, credentials: Credentials, timeout_s: float) -> StatusResponse:
         if str(address) != admins[0]:
