@@ -76,7 +76,7 @@ MUTANTS: Final = (
     Mutant(
         "failed_read_index_treated_as_confirmed",
         "Linearizable reads: a partitioned node treats a failed read index as confirmed and serves stale data",
-        (Change(_GROUP, "callback(False)", "callback(True)"),),
+        (Change(_GROUP, "(read_id):\n                callback(False)", "(read_id):\n                callback(True)"),),
         check=("serving before catch-up", "linearizable reads"),
     ),
     Mutant(
