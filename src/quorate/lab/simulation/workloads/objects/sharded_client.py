@@ -73,9 +73,12 @@ class ShardedClient(WorkloadClient):
             await asyncio.sleep(random.uniform(0, MAX_READER_DELAY_S))
             await self._touch_all(random.sample(keys, len(keys)), [])
 
-        await asyncio.gather(self._touch_all([], keys), read_in_transaction(), read_in_transaction())
-        levels = [ConsistencyLevel.STRONG, ConsistencyLevel.SESSION, ConsistencyLevel.BOUNDED]
-        await asyncio.gather(*[self._read_cell(key, random.choice(levels)) for key in keys])
+        async def write_and_read() -> None:
+            await self._touch_all([], keys)
+            levels = [ConsistencyLevel.STRONG, ConsistencyLevel.SESSION, ConsistencyLevel.BOUNDED]
+            await asyncio.gather(*[self._read_cell(key, random.choice(levels)) for key in keys])
+
+        await asyncio.gather(write_and_read(), read_in_transaction(), read_in_transaction())
 
     async def use_timer(self) -> None:
         """Start a transaction's named timer, and usually replace or cancel it at about the time when it is due."""

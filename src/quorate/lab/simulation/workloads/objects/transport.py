@@ -111,7 +111,7 @@ class Proxy:
 
 
 class _ProxiedHttpClient(HttpClient):
-    """Passes all requests for one node to a `Proxy`, except those that ask about the node itself."""
+    """Passes all requests for one node to a `Proxy`. Probes and watches still go directly to the node."""
 
     def __init__(self, proxy: Proxy, host: str, port: int, tls: ssl.SSLContext | None) -> None:
         super().__init__(host, port, tls)
@@ -125,8 +125,6 @@ class _ProxiedHttpClient(HttpClient):
         body: bytes = b"",
         on_data: Callable[[bytes], object] | None = None,
     ) -> ClientResponse:
-        if path.startswith(("/-/nodes", "/-/shards")):
-            return await super().request(method, path, headers, body, on_data)
         return await self._proxy.forward(self, HttpRequest(method, path, headers, body, on_data))
 
 
