@@ -194,12 +194,7 @@ class Node:
             self._host, self._links, self._on_leadership_transferred, max_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
-        self.backup_coordinator = BackupCoordinator(
-            self.members,
-            environment.random,
-            self._send_for_backup,
-            lambda node: node == config.node or outbox.is_connected(node),
-        )
+        self.backup_coordinator = self._build_backup_coordinator(outbox)
         self._backup_schedule = self._build_backup_schedule()
         self._backup_task: asyncio.Task[None] | None = None
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
@@ -344,6 +339,14 @@ class Node:
             lambda: self._driver.persist(CLUSTER_GROUP, []),
             lambda: [log.estimate_snapshot_bytes() for log in self._group_manager.local_logs.values()],
             self._on_snapshot_blocked,
+        )
+
+    def _build_backup_coordinator(self, outbox: Outbox) -> BackupCoordinator:
+        return BackupCoordinator(
+            self.members,
+            self._environment.random,
+            self._send_for_backup,
+            lambda node: node == self.config.node or outbox.is_connected(node),
         )
 
     def _build_backup_schedule(self) -> BackupSchedule:
