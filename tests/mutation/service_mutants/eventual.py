@@ -28,7 +28,7 @@ MUTANTS: Final = (
         "quorate.crdt.entry_store",
         "if type(entry) is Tally and dot[0] != self.replica:",
         "if False:",
-        check=("durability", "merge", "data types"),
+        check="deleted data",
     ),
     _mutant(
         "deletion_removes_foreign_tally",
@@ -36,7 +36,7 @@ MUTANTS: Final = (
         _WRITER,
         "if not isinstance(entry, Tally) or self._is_final(key, dot[0]):",
         "if True:",
-        check=("durability", "merge", "data types"),
+        check="deleted data",
     ),
     _mutant(
         "register_trusts_wall_clock",

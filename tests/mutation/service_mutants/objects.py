@@ -58,7 +58,7 @@ MUTANTS: Final = (
         "backfill_ignores_revisions",
         "A backfill changes no field: its commit overwrites a concurrent write",
         Change("quorate.services.objects.schemas.backfill", "tuple([(key, rows[key][0]) for key, _ in writes])", "()"),
-        check=("stored state", "exactly once"),
+        check=("watch order", "stored state"),
     ),
     _mutant(
         "task_arguments_are_not_checked",

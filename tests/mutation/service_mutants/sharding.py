@@ -49,13 +49,13 @@ MUTANTS: Final = (
         "read_past_write_lock",
         "Strict serializability: a participant serves the old value after the primary has committed",
         Change(_READS, "elif store.locks.is_write_locked(key) and", "elif False and"),
-        check="strict serializability",
+        check=("session read", "strict serializability"),
     ),
     _mutant(
         "results_stay_behind",
         "Exactly once: cached results do not move with their slot, so the new owner repeats a retried request",
         Change(_STORE, "for key, revision, data in part.results:", "for key, revision, data in ():"),
-        check="exactly once",
+        check=("rejected requests", "exactly once"),
     ),
     _mutant(
         "primary_depends_on_node",
@@ -168,19 +168,19 @@ MUTANTS: Final = (
             "                if not ownership.owns(slot):\n",
             "                if False:\n",
         ),
-        check=("stored state", "exactly once", "liveness"),
+        check=("read staleness", "stored state"),
     ),
     _mutant(
         "tasks_stay_behind",
         "Tasks run: scheduled tasks do not move with their slot",
         Change(_STORE, "self.tasks.adopt(part.tasks)", "pass"),
-        check=("tasks", "callbacks"),
+        check=("dead letters", "tasks"),
     ),
     _mutant(
         "adopt_keeps_lower_revision",
         "Revisions increase: the target continues below the revisions of the objects that it has adopted",
         Change(_STORE, "self.revision = max(self.revision, source.revision)", "pass"),
-        check=("revision order", "revisions"),
+        check=("watch order", "revision order"),
     ),
     _mutant(
         "purge_keeps_objects",
@@ -192,7 +192,7 @@ MUTANTS: Final = (
         "read_ignores_ownership",
         "Strict serializability: a shard serves reads of a slot that it does not own",
         Change(_READS, "elif not store.ownership.owns_all and not", "elif False and not"),
-        check="strict serializability",
+        check=("stale watch", "strict serializability"),
     ),
     _mutant(
         "listing_skips_moving_slots",
