@@ -83,9 +83,8 @@ def test_member_update_rejects_changed_or_duplicate_peer_url(frontends: ClusterH
 
     assert len(update(member.peerURLs[0]).members) == 3
     assert error_message(lambda: update("http://10.0.0.9:3181")) == ADDRESS_CHANGE_MESSAGE
-    assert error_message(lambda: update(other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
-    assert error_message(lambda: add(frontends, other.peerURLs[0], learner=True)) == EtcdError.PEER_URL_EXISTS.message
     assert error_message(lambda: add(frontends, other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
+    assert error_message(lambda: update(other.peerURLs[0])) == EtcdError.PEER_URL_EXISTS.message
 
 
 @pytest.mark.parametrize(

@@ -56,12 +56,12 @@ def test_write_needs_its_permission_on_each_znode_and_a_denied_multi_has_no_effe
     for withheld in PERMISSIONS:
         writer = Writer()
         paths = [*PATHS, *(b"%s/old%d" % pair for pair in product(PATHS, range(5)))]
-        writer.write(Op.MULTI, pack_multi([Create(path, b"") for path in paths]))
+        writer.write(Op.MULTI, pack_multi(tuple(Create(path, b"") for path in paths)))
         writer.execute(SetACL(restricted, acl_without(withheld)))
         writes = [(needed, path) for needed in (WRITE, CREATE, DELETE, READ) for path in PATHS]
         if withheld != ADMIN:
             before = [*map(writer.stat, paths)], writer.store.tree.node_count
-            multi = pack_multi([item for write in writes for item in writes_that_need(*write)])
+            multi = pack_multi(tuple(item for write in writes for item in writes_that_need(*write)))
             _, _, body, events = writer.write(Op.MULTI, multi)
             assert DENIED in body and not events, withheld
             assert all(writer.store.tree.get(path) is not None for path in paths)
@@ -69,7 +69,7 @@ def test_write_needs_its_permission_on_each_znode_and_a_denied_multi_has_no_effe
         for needed, path in writes:
             first, *others = writes_that_need(needed, path)
             is_denied = (needed, path) == (withheld, restricted)
-            assert (DENIED in writer.write(Op.MULTI, pack_multi(others))[2]) == is_denied, (withheld, first)
+            assert (DENIED in writer.write(Op.MULTI, pack_multi(tuple(others)))[2]) == is_denied, (withheld, first)
             if needed != READ:
                 assert writer.execute(first)[0] == (ErrorCode.NO_AUTH if is_denied else 0), (withheld, first)
         denied = [path for path in PATHS if writer.execute(SetACL(path, OPEN_ACL_UNSAFE))[0]]
