@@ -19,8 +19,8 @@ from quorate.lab.simulation.harness.probe import SHORT_DEADLINE_S, Probe
 
 KeyClient: TypeAlias = AsyncClient | ZooKeeperKVClient | ConsulKVClient
 
-HOLDERS_PER_PROBE: Final = 3
-HOLDER_POLL_INTERVAL_S: Final = 0.25
+HOLDERS_PER_PROBE: Final = 6
+HOLDER_POLL_INTERVAL_S: Final = 1.0
 SECOND_STEP_S: Final = 2.0
 """The additional stall of a call that makes several requests in sequence."""
 
@@ -102,7 +102,7 @@ async def _use_locks(probe: Probe, connect: Callable[[], AsyncClient | ZooKeeper
                     lock = holder.lock(name)
                     await lock.acquire()
                     while lock.remaining and not probe.stopping:  # noqa: ASYNC110
-                        await asyncio.sleep(HOLDER_POLL_INTERVAL_S)
+                        await asyncio.sleep(min(lock.remaining, HOLDER_POLL_INTERVAL_S))
                     if not lock.remaining and probe.must_keep_sessions:
                         probe.fail(
                             "lock lost", f"{probe.name} lost the lock {name}, although it reaches a healthy core"
