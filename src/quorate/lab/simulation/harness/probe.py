@@ -62,7 +62,15 @@ class Probe:
         self.is_running = True
         self.must_keep_sessions = True
         """Whether losing a session or a lock is a violation. It is not if a stall may outlast a lease."""
+        self.uses_deadlines = True
+        """False while nodes are slow. A client stays with a node that responds, even if that takes a second."""
         self._pause_s = pause_s
+        self._woken: asyncio.Future[None] = machine.loop.create_future()
+
+    def wake(self) -> None:
+        """End the current pauses. The phase calls this from outside the machine."""
+        woken, self._woken = self._woken, self.machine.loop.create_future()
+        self.machine.loop.call_soon(woken.set_result, None)
 
     def wall_clock(self) -> float:
         """Return the Unix time in seconds according to an accurate clock."""
@@ -93,7 +101,7 @@ class Probe:
             if call.waiting_since_s is None:
                 call.waiting_since_s = self.machine.true_s()
             try:
-                async with asyncio.timeout(deadline_s):
+                async with asyncio.timeout(deadline_s if self.uses_deadlines else None):
                     await operation()
             except failures as error:
                 call.last_error = repr(error)
@@ -101,7 +109,7 @@ class Probe:
             else:
                 call.waiting_since_s, call.last_error = None, ""
                 call.successes += 1
-                await asyncio.sleep(self._pause_s() * self.random.uniform(0.5, 1.5))
+                await asyncio.wait([self._woken], timeout=self._pause_s() * self.random.uniform(0.5, 1.5))
         call.waiting_since_s = None
 
     def fail(self, check: str, text: str) -> None:

@@ -23,6 +23,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 OUTAGE_KINDS: Final[tuple[OutageKind, ...]] = tuple(
     kind for kind in get_args(OutageKind) if kind not in SHARD_OUTAGE_WEIGHTS
 )
+SLOW_KINDS: Final = ("slow-links", "slow-disks", "slow-restart")
 ROUND_TRIPS_MS: Final = (1, 1, 20, 80, 80, 150)
 ZONES: Final = 3
 OUTAGE_S: Final = 25.0
@@ -40,7 +41,8 @@ RESTART_AFTER_S: Final = 6.0
 def generate_outages(seed: int) -> tuple[Outage, ...]:
     """Return one or two outages. Consecutive seeds cycle through the kinds, so that a short campaign has them all."""
     random = Random(f"{seed}/outages")
-    kinds = [OUTAGE_KINDS[seed % len(OUTAGE_KINDS)], *random.sample(OUTAGE_KINDS, random.choice([0, 0, 1]))]
+    kinds = [OUTAGE_KINDS[seed % len(OUTAGE_KINDS)], *random.sample(OUTAGE_KINDS, random.choice([0, 0, 0, 1]))]
+    kinds.sort(key=lambda kind: kind in SLOW_KINDS)  # An outage after a slow one would need a long warm-up.
     is_long = (seed + 1) % LONG_OUTAGE_PERIOD == 0
     return tuple(
         Outage(

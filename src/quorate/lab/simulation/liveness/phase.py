@@ -23,7 +23,7 @@ from quorate.lab.simulation.harness.operator import members_of
 from quorate.lab.simulation.harness.probe import Probe
 from quorate.lab.simulation.harness.workload import Workload
 from quorate.lab.simulation.harness.world import World
-from quorate.lab.simulation.liveness.outages import OutageFaults
+from quorate.lab.simulation.liveness.outages import SLOW_KINDS, OutageFaults
 from quorate.lab.simulation.liveness.readiness import CatchUpChecker, unready_reason
 from quorate.lab.simulation.runtime.plan import Outage, OutageKind, Plan
 from quorate.lab.simulation.runtime.violation import Violation, format_error
@@ -46,7 +46,7 @@ READINESS_DELAY_S: Final = 15.0
 """After this long, the readiness of every node must reflect an outage of these kinds."""
 PROBES_PER_SERVICE: Final = 2
 PREFERRED_ZONE_PROBABILITY: Final = 0.3
-WARM_UP_S: Final = 4.0
+WARM_UP_S: Final = 3.0
 """The time for the nodes and clients to measure the round trips before an outage."""
 SLOW_WARM_UP_S: Final = 30.0
 """The time for the timeouts to shrink again after nodes have been slow."""
@@ -71,7 +71,7 @@ class LivenessPhase:
         self._probes: list[Probe] = []
         self._catch_up = CatchUpChecker(world)
         self._changed_at_s = 0.0
-        """When the faults last started or ended."""
+        """When the faults last started or ended, or the probes were woken."""
 
     def run(self, outages: Sequence[Outage]) -> None:
         world = self._world
@@ -84,10 +84,11 @@ class LivenessPhase:
             self._run_for(SLOW_WARM_UP_S if was_slow else WARM_UP_S)
             self._wait_until_served()
             self._run_outage(outage)
-            was_slow = outage.kind in EXTRA_STALL_S
+            was_slow = outage.kind in SLOW_KINDS
         self._wait_until_served()
         for probe in self._probes:
             probe.stopping = True
+            probe.wake()
         self._wait(lambda: next((f"{probe.name} has not finished" for probe in self._probes if probe.is_running), ""))
 
     # --- setup -------------------------------------------------------------------------------
@@ -132,6 +133,7 @@ class LivenessPhase:
         limit_s = MAX_STALL_S + MAX_STALL_ROUND_TRIPS * self._plan.round_trip_ms / 1000 + extra_s
         for probe in self._probes:
             probe.must_keep_sessions = not extra_s
+            probe.uses_deadlines = outage.kind not in SLOW_KINDS
         core_undos = faults.disturb_core() if outage.core_faults_s else []
         self._run_for(outage.core_faults_s)
         faults.start()
@@ -179,7 +181,11 @@ class LivenessPhase:
     # --- waiting -----------------------------------------------------------------------------
 
     def _wait_until_served(self) -> None:
-        """Wait until every node is ready, no replica is moving, and no call that is waiting now still does."""
+        """Wait until every node is ready, no replica is moving, and every call has succeeded again."""
+        for probe in self._probes:
+            probe.wake()
+        self._changed_at_s = self._simulation.now_s
+        self._run_for(MIN_PAUSE_S)
         started_s = self._simulation.now_s
 
         def find_problem() -> str:
