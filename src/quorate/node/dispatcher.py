@@ -16,13 +16,13 @@ from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
 from quorate.node.config.config import NodeConfig
 from quorate.node.leaders.placement import LeaderPlacement
+from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import (
     NODE_MESSAGES,
     AppliedIndexes,

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.config.config import NodeConfig
+from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.monitoring.event_log import (
     EVENT_LEADERSHIP_TRANSFERRED,
     EVENT_STALL,
@@ -19,7 +20,6 @@ from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice, format_ms
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.storage.disk.api import Disk
 

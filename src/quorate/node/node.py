@@ -59,6 +59,7 @@ from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import extra_peer_fds
 from quorate.node.host.memory_limit import client_memory_bytes
 from quorate.node.leaders.placement import LeaderPlacement
+from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
@@ -70,7 +71,6 @@ from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import (
     BackupRequest,
     BackupResponse,
@@ -173,13 +173,7 @@ class Node:
         )
         self.connectivity: Connectivity = self._build_connectivity()
         outbox = Outbox(self._links, environment.clock)
-        self._quiescence = Quiescence(
-            config.timing,
-            self._links,
-            self.connectivity,
-            lambda: self._host,
-            lambda: self.peer_status.unrelated_peers(),
-        )
+        self._quiescence = self._build_quiescence()
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
         self.quotas = QuotaTracker(config, environment.memory_limit_bytes, self._groups)
@@ -305,6 +299,15 @@ class Node:
             lambda peer: self._listener.last_received_s(peer),
             self._on_connectivity_changed,
             self._on_one_way_link,
+        )
+
+    def _build_quiescence(self) -> Quiescence:
+        return Quiescence(
+            self.config.timing,
+            self._links,
+            self.connectivity,
+            lambda: self._host,
+            lambda: self.peer_status.unrelated_peers(),
         )
 
     def _build_driver(self, outbox: Outbox) -> Driver:

@@ -1,6 +1,6 @@
 """Mutants of leadership transfer (Raft thesis, section 3.10).
 
-They also cover the proposals that nodes hold back during a transfer (`node.replication.leader_transfer`).
+They also cover the proposals that nodes hold back during a transfer (`node.leaders.transfer`).
 """
 
 from __future__ import annotations

@@ -30,7 +30,19 @@ from tests.support.e2e.cluster import eventually
 from tests.support.paths import ROOT
 from tests.support.simulation.fake_runs import run_nondeterministic, run_passing, run_spinning
 
-CAMPAIGN = ("simulate", "--seeds", "10", "--duration", "2", "--clients", "2", "--faults", "crash", "--no-liveness", "--json")
+CAMPAIGN = (
+    "simulate",
+    "--seeds",
+    "10",
+    "--duration",
+    "2",
+    "--clients",
+    "2",
+    "--faults",
+    "crash",
+    "--no-liveness",
+    "--json",
+)
 
 
 class DaskCluster:

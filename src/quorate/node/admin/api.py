@@ -9,9 +9,9 @@ from typing import Any, Protocol
 from quorate.net.peer.handshake import Handshake, LocalIdentity
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.config.config import NodeConfig
+from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import ServiceReport
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter

@@ -1,4 +1,5 @@
 """Decides which nodes lead the consensus groups.
 
-`placement` has the policy, and `core` finds the healthy core of a partly connected cluster.
+`placement` has the policy, `core` finds the healthy core of a partly connected cluster, and `transfer` moves
+a leader.
 """

@@ -25,11 +25,11 @@ from quorate.consensus.api.replica import NodeId
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.core import best_core, find_cores
+from quorate.node.leaders.transfer import LeaderTransfer, can_elect
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.leader_transfer import LeaderTransfer, can_elect
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, BalanceLeader, ShardReport
 from quorate.services.membership.commands import NodeLabels
 from quorate.services.membership.leader_balance import plan_transfers

@@ -17,8 +17,8 @@ from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.leaders.transfer import can_elect
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.leader_transfer import can_elect
 from quorate.node.replication.messages import DiskStatus
 from quorate.storage.wal.log import WriteAheadLog
 

@@ -152,7 +152,7 @@ class ReplicatedGroup:
         self.is_asleep = False
         """Whether the replica receives no ticks, because the group is idle (see `node.replication.quiescence`)."""
         self.is_transferring = False
-        """Whether a leadership transfer is in progress (see `node.replication.leader_transfer`)."""
+        """Whether a leadership transfer is in progress (see `node.leaders.transfer`)."""
         self.paused_peers: set[NodeId] = set()
         """The peers that have confirmed that they paused forwarding for the current leadership transfer."""
         self.bytes_since_snapshot = 0

@@ -33,7 +33,7 @@ from quorate.lab.simulation.runtime.plan import Outage, OutageKind
 from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.lab.simulation.workloads.objects.fixtures import Cell, touch_all
 from quorate.lab.simulation.workloads.objects.probes import MAX_TRANSACTION_SHARDS, key_per_shard
-from quorate.lab.simulation.workloads.objects.transport import SimulatedObjects, until_done
+from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects, until_done
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId, ShardMap, balanced_ranges
 from quorate.services.objects.store.commands import Adopt, Attempt, Command, Commit, Prepare, Release

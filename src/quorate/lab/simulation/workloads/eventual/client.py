@@ -18,7 +18,7 @@ from quorate.errors import ObjectError, QuorateError, SessionLost, Unavailable
 from quorate.lab.simulation.harness.workload import ClientWorld
 from quorate.lab.simulation.workloads.eventual.fixtures import PLACES, Board, Receipt, View, decode_view
 from quorate.lab.simulation.workloads.eventual.history import ALL_PLACES, EventualHistory, Outcome, RequestRecord
-from quorate.lab.simulation.workloads.objects.transport import (
+from quorate.lab.simulation.workloads.objects_transport import (
     ROUTE,
     ROUTE_COUNT,
     HttpRequest,

@@ -33,12 +33,12 @@ from quorate.lab.simulation.workloads.objects.journals import (
     running_timer,
 )
 from quorate.lab.simulation.workloads.objects.proxy import OWN_KEY_PREFIX, UnreliableProxy
-from quorate.lab.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects, connect, until_done
 from quorate.lab.simulation.workloads.objects.workflows.client import (
     WorkflowClient,
     find_workflow_violation,
     workflow_of,
 )
+from quorate.lab.simulation.workloads.objects_transport import RETRY_DELAY_S, SimulatedObjects, connect, until_done
 from quorate.net.http1.client import ClientResponse
 from quorate.services.api import ConsistencyLevel
 

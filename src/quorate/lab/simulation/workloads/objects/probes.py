@@ -17,7 +17,7 @@ from quorate.errors import Unavailable
 from quorate.lab.simulation.harness.probe import SHORT_DEADLINE_S, Probe
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.workloads.objects.fixtures import Cell, touch_all
-from quorate.lab.simulation.workloads.objects.transport import SimulatedObjects
+from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects
 from quorate.objects.protocol.slots import key_slot
 
 SECOND_REQUEST_S: Final = 2.0

@@ -22,7 +22,7 @@ from quorate.client.objects.errors import parse_problem
 from quorate.lab.simulation.harness.workload import ClientWorld
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.journals import JOURNAL
-from quorate.lab.simulation.workloads.objects.transport import HttpRequest, Proxy
+from quorate.lab.simulation.workloads.objects_transport import HttpRequest, Proxy
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.objects.protocol.causal_token import parse_client_token

@@ -28,8 +28,8 @@ from quorate.lab.simulation.runtime.violation import Violation, format_error
 from quorate.lab.simulation.workloads.objects.checker import ObjectsHistory
 from quorate.lab.simulation.workloads.objects.client import HISTORY_KEY, read_log
 from quorate.lab.simulation.workloads.objects.observed_store import ObservedStore
-from quorate.lab.simulation.workloads.objects.transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.lab.simulation.workloads.objects.workflows.client import find_workflow_violation
+from quorate.lab.simulation.workloads.objects_transport import RETRY_DELAY_S, SimulatedObjects
 from quorate.node.disaster_recovery import RecoveryError, RecoveryOptions, inspect_backup, restore_backup
 from quorate.services.sharded import ShardedService
 from quorate.storage.backup import CorruptBackupError

@@ -27,7 +27,7 @@ from quorate.lab.simulation.workloads.objects.journals import (
     recreate,
     set_timer,
 )
-from quorate.lab.simulation.workloads.objects.transport import SimulatedObjects
+from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects
 from quorate.services.api import ConsistencyLevel
 
 TAGGED_CELLS: Final = ("{p}1", "{p}2", "{q}1", "{r}1", "{s}1")

@@ -13,7 +13,7 @@ from quorate.lab.simulation.harness.workload import Client, ClientWorld
 from quorate.lab.simulation.workloads.objects.checker import CELL
 from quorate.lab.simulation.workloads.objects.client import get_history
 from quorate.lab.simulation.workloads.objects.fixtures import Cell
-from quorate.lab.simulation.workloads.objects.transport import RETRY_DELAY_S, connect
+from quorate.lab.simulation.workloads.objects_transport import RETRY_DELAY_S, connect
 from quorate.services.objects.routing.watches import POLL_TIMEOUT_S, READ_TIMEOUT_S
 
 TIMEOUT_S: Final = 2.0

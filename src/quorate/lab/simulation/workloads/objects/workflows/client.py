@@ -9,7 +9,6 @@ from random import Random
 from typing import Final
 
 from quorate.lab.simulation.invariants.losses import RecoveryLosses
-from quorate.lab.simulation.workloads.objects.transport import SimulatedObjects, until_done
 from quorate.lab.simulation.workloads.objects.workflows.checker import FinalState, WorkflowHistory, WorkflowRecord
 from quorate.lab.simulation.workloads.objects.workflows.fixtures import (
     CALLBACK_KINDS,
@@ -24,6 +23,7 @@ from quorate.lab.simulation.workloads.objects.workflows.fixtures import (
     stop_workflow,
     witness_of,
 )
+from quorate.lab.simulation.workloads.objects_transport import SimulatedObjects, until_done
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.task_info import TaskInfo
 
