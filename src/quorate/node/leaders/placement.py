@@ -25,7 +25,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.leaders.core import best_core, find_cores
-from quorate.node.leaders.transfer import LeaderTransfer, can_elect
+from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.replication.connectivity import Connectivity
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.group import ReplicatedGroup
@@ -250,7 +250,7 @@ class LeaderPlacement:
             and unreachable is not None
             and node in group.replica.status().caught_up
             and node not in self._disks.full_peers()
-            and can_elect(group, len(voters.keys() - unreachable))
+            and group.can_elect(len(voters.keys() - unreachable))
         )
 
     def _transfer(self, group: ReplicatedGroup, target: NodeId, trigger: str, reason: str) -> None:

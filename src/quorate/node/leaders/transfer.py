@@ -24,7 +24,6 @@ from collections.abc import Callable
 
 from quorate.consensus.api.replica import NodeId, Role, TransferLeadership
 from quorate.net.peer.transport import PeerTransport
-from quorate.node.config.protocols import quorum_sizes
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import PauseForwarding, ResumeForwarding
@@ -168,15 +167,6 @@ class LeaderTransfer:
                 successor = group.replica.status().transfer_target
             await asyncio.sleep(POLL_INTERVAL_S)
         return "the target did not become the leader in time"
-
-
-def can_elect(group: ReplicatedGroup, voter_count: int) -> bool:
-    """Return whether this many voters form an election quorum.
-
-    A successor that cannot win would still depose the leader, and the group could then serve no reads either.
-    """
-    sizes = quorum_sizes(group.protocol.name) if group.replica_set is None else None
-    return 2 * voter_count > len(group.replica.configuration().voters) if sizes is None else voter_count >= sizes[0]
 
 
 def _available_voters(group: ReplicatedGroup, links: PeerTransport) -> list[NodeId]:

@@ -17,7 +17,6 @@ from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.node.leaders.transfer import can_elect
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus
 from quorate.storage.wal.log import WriteAheadLog
@@ -81,7 +80,7 @@ class DiskFullTracker:
             if group.is_ready_leader():
                 peers = available.intersection(group.replica.status().caught_up, group.replica.configuration().voters)
                 successors = peers - self._full_peers
-                if successors and self._has_quorum(group, successors.__contains__) and can_elect(group, 1 + len(peers)):
+                if successors and self._has_quorum(group, successors.__contains__) and group.can_elect(1 + len(peers)):
                     transfers.append((group, min(successors)))
         return transfers
 

@@ -29,6 +29,7 @@ from quorate.consensus.api.replica import (
 )
 from quorate.net.peer.connection import Direction
 from quorate.net.wire.admin import GroupStatus
+from quorate.node.config.protocols import quorum_sizes
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.replication.admission import LARGE_COMMAND_BYTES, ApplyLagGate
 from quorate.node.replication.corruption_check import CorruptionChecker
@@ -357,6 +358,14 @@ class ReplicatedGroup:
     def is_ready_leader(self) -> bool:
         """Return whether this node is the group's leader and is ready to serve."""
         return self.leadership.role is Role.LEADER and self.leadership.ready
+
+    def can_elect(self, voter_count: int) -> bool:
+        """Return whether this many voters form an election quorum.
+
+        A successor that cannot win would still depose the leader, and the group could then serve no reads either.
+        """
+        sizes = quorum_sizes(self.protocol.name) if self.replica_set is None else None
+        return 2 * voter_count > len(self.replica.configuration().voters) if sizes is None else voter_count >= sizes[0]
 
     def is_idle(self) -> bool:
         """Return whether nothing in this group is in progress or waits for a timer on this node."""
