@@ -93,9 +93,10 @@ class Proxy:
         self._writers: list[asyncio.StreamWriter] = []
 
     async def start(self, server: str) -> None:
-        await asyncio.start_server(partial(self._accept, *server.split(":")), CLIENT, 9000)
+        await asyncio.start_server(partial(self._accept, server), CLIENT, 9000)
 
-    async def _accept(self, host: str, port: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, server: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        host, port = server.split(":")
         server_reader, server_writer = await asyncio.open_connection(host, int(port))
         self._writers += (writer, server_writer)
         self.tasks += map(asyncio.create_task, (self._copy(reader, server_writer), self._copy(server_reader, writer)))
@@ -195,7 +196,7 @@ def test_call_fails_at_its_deadline_and_names_the_nodes(is_silent: bool) -> None
         client = world.client(timeout=4)
         await client.counter("a").add()
         world.cut(world.hosts, [CLIENT] if is_silent else world.hosts)
-        world.simulation.after(1, world.simulation.network.reset, CLIENT, world.hosts[0])
+        asyncio.get_running_loop().call_later(0.5, client._context.etcd.drop_connection)  # forces a second attempt
         await asyncio.gather(expect_failure(client.get("a")), expect_failure(client.queue("a").put(1)))
         await asyncio.gather(expect_failure(client.put("a", 1)), expect_failure(client.watch("a").open()))
 
@@ -248,6 +249,7 @@ def test_paused_client_stays_on_its_node(caplog: pytest.LogCaptureFixture) -> No
 
     async def scenario() -> None:
         async with world.client() as client, client.watch("a"):
+            await asyncio.sleep(0.6)
             failover = client._context.etcd.failover
             failover.probe(failover.nodes[0])
             world.simulation.machines[CLIENT].spend(3)
