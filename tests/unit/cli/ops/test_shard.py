@@ -106,3 +106,15 @@ def test_waiting_reshard_is_cancelled(shard: Shard, monkeypatch: pytest.MonkeyPa
     assert shard("reshard", "--cancel", "--shards", "3").exit_code == 2
     assert shard("reshard", "--cancel").stdout == "the reshard was cancelled; the cluster has 2 shards\n"
     assert "no reshard is in progress" in shard("reshard", "--cancel").stderr
+
+
+def test_leader_zone_needs_no_listing_of_shards() -> None:
+    def respond(request: bytes) -> bytes:
+        if request.startswith(b"GET /status"):
+            return http_response(json.dumps(make_node_status(0, [address])).encode())
+        return http_response(b"{}", "200 OK" if request.startswith(b"POST /shards/leader-zone") else "409 Conflict")
+
+    with fake_listener(respond) as port:
+        address = f"127.0.0.1:{port}"
+        result = CliRunner().invoke(main, ["shard", "leader-zone", "a", "--endpoint", address])
+    assert result.output == "leaders are moving to the zone a\n"

@@ -71,7 +71,8 @@ def test_data_loss_during_bootstrap_does_not_create_a_second_cluster() -> None:
     cluster.pass_time(10)
     assert len(cluster_ids(cluster)) <= 1
     # Node 0 has seen the lost data directory, so an operator has to intervene. The status explains this.
-    assert "changed its data directory while the cluster was forming" in str(cluster.nodes[2].status().waiting_for)
+    reason = "changed its data directory while the cluster was forming"
+    cluster.wait_for(lambda: reason in str(cluster.nodes[2].status().waiting_for) or None, 3)
     cluster.close()
 
 
