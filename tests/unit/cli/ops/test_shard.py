@@ -112,7 +112,8 @@ def test_leader_zone_needs_no_listing_of_shards() -> None:
     def respond(request: bytes) -> bytes:
         if request.startswith(b"GET /status"):
             return http_response(json.dumps(make_node_status(0, [address])).encode())
-        return http_response(b"{}", "200 OK" if request.startswith(b"POST /shards/leader-zone") else "409 Conflict")
+        status = "200 OK" if request.startswith(b"POST /shards/leader-zone") else "409 Conflict"
+        return http_response(b'{"done": true}', status)
 
     with fake_listener(respond) as port:
         address = f"127.0.0.1:{port}"

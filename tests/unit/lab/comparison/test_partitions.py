@@ -93,10 +93,10 @@ def test_cluster_stays_available_if_one_node_reaches_all_others(variant: str, na
     assert all(map(is_fully_available, run_partition(VARIANTS[variant], name, nodes=5).sides))
 
 
-def test_node_that_reaches_only_a_follower_is_unavailable_in_a_cluster_of_three() -> None:
+def test_leadership_moves_to_the_central_follower_in_a_cluster_of_three() -> None:
     hub, others = run_partition(VARIANTS["raft"], "star around a follower", nodes=3).sides
     assert is_fully_available(hub)
-    assert (others.writes, others.linearizable_reads, others.stale_reads) == (1, 1, 1)
+    assert is_fully_available(others)
 
 
 def test_flexible_quorums_keep_a_leader_in_a_minority_available() -> None:
