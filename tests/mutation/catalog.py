@@ -17,7 +17,7 @@ from tests.mutation.consensus_mutants import (
 )
 from tests.mutation.edge_case_mutants import late_messages, paging, partial_batches, permissions, transactions
 from tests.mutation.mutant import Mutant
-from tests.mutation.node_mutants import groups, health, leaders, membership, rejoin, replication, storage
+from tests.mutation.node_mutants import groups, health, leaders, liveness, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
     activities,
     consul,
@@ -46,6 +46,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *membership.MUTANTS,
     *leader_transfer.MUTANTS,
     *rejoin.MUTANTS,
+    *liveness.MUTANTS,
     *groups.MUTANTS,
     *leaders.MUTANTS,
     *zookeeper_store.MUTANTS,

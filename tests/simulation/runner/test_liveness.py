@@ -72,7 +72,7 @@ def test_a_client_that_stays_with_a_silent_node_is_reported() -> None:
             await probe.repeat("reads", lambda: client.get("key"))
 
     async def read_from_each(probe: Probe) -> None:
-        await asyncio.gather(*(read_from(probe, server) for server in probe.servers))
+        await asyncio.gather(*(read_from(probe, server) for server in probe.next_servers()))
 
     scenario = Scenario(lambda world: asyncio.sleep(0), probe=read_from_each)
     service = replace(SERVICES["etcd"], create_scenario=lambda workload: scenario)

@@ -51,7 +51,8 @@ def test_campaign_passes_and_reaches_required_coverage(
 @pytest.mark.integration
 @pytest.mark.parametrize("service", ["zookeeper", "etcd"])
 def test_runs_are_deterministic(service: str) -> None:
-    report = run_cli_campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
+    liveness = "--liveness" if service == "zookeeper" else "--no-liveness"
+    report = run_cli_campaign("--service", service, "--duration", "4", liveness, "--check-determinism")
     assert report["coverage"]["operations"] > 200
 
 

@@ -244,6 +244,20 @@ def test_write_on_briefly_stalled_node_keeps_its_outcome(zookeeper: bool) -> Non
     world.run(scenario())
 
 
+def test_znode_watch_survives_a_failover_between_an_event_and_its_read() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        watcher, writer = zookeeper_client(world.addresses), zookeeper_client(world.addresses[1:])
+        change = asyncio.ensure_future(anext(watcher.watch("a")))
+        await asyncio.sleep(0.1)
+        world.simulation.network.cut(CLIENT, watcher.server.partition(":")[0])
+        revision = await writer.put("a", 1)
+        assert (await change).revision == revision
+
+    world.run(scenario())
+
+
 def test_paused_client_stays_on_its_node(caplog: pytest.LogCaptureFixture) -> None:
     world = World(round_trip_s=0.08)
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from typing import TypeAlias
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import TypeAlias, TypeVar
 
 from quorate.client.zookeeper.client import ZooKeeperClient
-from quorate.client.zookeeper.errors import NoNode, SessionExpired
+from quorate.client.zookeeper.errors import ConnectionLoss, NoNode, SessionExpired
 from quorate.client.zookeeper.watches import WatchEvent
 from quorate.net.wire.zookeeper.protocol import EventType, Stat
 
+R = TypeVar("R")
 ZnodeChange: TypeAlias = tuple[str, bytes, Stat | None]
 """A znode's path, data and stat. The stat is `None` if the znode was deleted."""
 
@@ -50,7 +52,7 @@ class SubtreeWatch:
 
     async def _visit(self, path: str, *, children: bool = True) -> AsyncIterator[ZnodeChange]:
         try:
-            data, stat = await self._read(path)
+            data, stat = await _repeat(lambda: self._read(path))
         except NoNode:
             return
         if self._revisions.get(path) != stat.mzxid:
@@ -71,7 +73,7 @@ class SubtreeWatch:
 
     async def _visit_children(self, path: str) -> AsyncIterator[ZnodeChange]:
         try:
-            names = await self._client.get_children(path, self._on_children)
+            names = await _repeat(lambda: self._client.get_children(path, self._on_children))
         except NoNode:
             return
         for name in sorted(names):
@@ -84,3 +86,10 @@ class SubtreeWatch:
         # Ignore deletions, because the data watch reports them too.
         if event.event_type == EventType.CHILDREN_CHANGED:
             self._events.put_nowait(event)
+
+
+async def _repeat(read: Callable[[], Awaitable[R]]) -> R:
+    """Repeat a read after each lost connection. It has no deadline, because a watch lasts as long as its session."""
+    while True:
+        with suppress(ConnectionLoss):
+            return await read()

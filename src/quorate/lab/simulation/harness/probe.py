@@ -5,7 +5,7 @@ A *stall* is the gap between two successes of a client that calls continuously. 
 
 ```python
 async def run_probe(probe: Probe) -> None:
-    async with AsyncClient(probe.servers, random=probe.random) as client:
+    async with AsyncClient(probe.next_servers(), random=probe.random) as client:
         await asyncio.gather(
             probe.repeat("reads", lambda: client.get(probe.name)),
             probe.repeat("writes", lambda: client.put(probe.name, "value")),
@@ -16,6 +16,7 @@ async def run_probe(probe: Probe) -> None:
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -55,8 +56,9 @@ class Probe:
         self.machine = machine
         self.name = machine.name
         """Unique in the run, and usable as a key."""
-        self.servers = list(servers)
+        self._servers = deque(servers)
         self.random = Random(f"{machine.simulation.seed}/{self.name}")
+        self._servers.rotate(self.random.randrange(len(servers)))
         self.calls: list[Call] = []
         self.stopping = False
         self.is_running = True
@@ -66,6 +68,11 @@ class Probe:
         """False while nodes are slow. A client stays with a node that responds, even if that takes a second."""
         self._pause_s = pause_s
         self._woken: asyncio.Future[None] = machine.loop.create_future()
+
+    def next_servers(self) -> list[str]:
+        """Return the addresses for a new client. Each list starts with another node, so that every node has clients."""
+        self._servers.rotate()
+        return [*self._servers]
 
     def wake(self) -> None:
         """End the current pauses. The phase calls this from outside the machine."""

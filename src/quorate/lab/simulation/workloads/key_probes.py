@@ -29,14 +29,16 @@ async def probe_etcd(probe: Probe, user: str = "") -> None:
     """Probe the etcd service. A user's password equals its name."""
 
     def connect() -> AsyncClient:
-        return AsyncClient(probe.servers, random=probe.random, wall_clock=probe.wall_clock, user=user, password=user)
+        return AsyncClient(
+            probe.next_servers(), random=probe.random, wall_clock=probe.wall_clock, user=user, password=user
+        )
 
     await asyncio.gather(_use_keys(probe, connect), _use_locks(probe, connect))
 
 
 async def probe_zookeeper(probe: Probe) -> None:
     def connect() -> ZooKeeperKVClient:
-        return ZooKeeperKVClient(",".join(probe.servers), probe.name, random=probe.random)
+        return ZooKeeperKVClient(",".join(probe.next_servers()), probe.name, random=probe.random)
 
     await asyncio.gather(_use_keys(probe, connect), _use_locks(probe, connect))
 
@@ -45,7 +47,7 @@ async def probe_consul(probe: Probe, agent_address: str) -> None:
     """Probe the Consul service, both directly and through a client agent."""
     async with ConsulKVClient(agent_address, random=probe.random) as agent:
         await asyncio.gather(
-            _use_keys(probe, lambda: ConsulKVClient(",".join(probe.servers), random=probe.random)),
+            _use_keys(probe, lambda: ConsulKVClient(",".join(probe.next_servers()), random=probe.random)),
             probe.repeat("reads through an agent", lambda: agent.get(probe.name)),
         )
 

@@ -38,7 +38,7 @@ def key_per_shard(world: World, prefix: str) -> list[str]:
 
 
 def _connect(probe: Probe) -> AsyncObjects:
-    return SimulatedObjects(probe.servers, probe.random, wall_clock=probe.wall_clock)
+    return SimulatedObjects(probe.next_servers(), probe.random, wall_clock=probe.wall_clock)
 
 
 async def repeat_on_each_shard(

@@ -1,0 +1,30 @@
+"""Mutants that the simulator's liveness phase must find, and of the bugs that it has found."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.mutant import Change, Mutant
+
+_CORE_SERVES: Final = "tests/simulation/runner/test_liveness.py::test_the_core_serves"
+
+MUTANTS: Final = (
+    Mutant(
+        "silence_never_fails_a_node",
+        "A healthy core serves its clients: they stay with a node that sends nothing",
+        (Change("quorate.net.failover", "else node.silent_ticks + 1", "else 1"),),
+        check=f"{_CORE_SERVES}[consul-silent-nodes-3-1-1]",
+    ),
+    Mutant(
+        "catching_up_not_reported",
+        "A ready node has caught up: no condition reports a replica that has not",
+        (Change("quorate.node.monitoring.conditions", "if not group.has_applied_read_index:", "if False:"),),
+        check=f"{_CORE_SERVES}[etcd-slow-restart-3-1-1]",
+    ),
+    Mutant(
+        "znode_watch_ends_with_its_connection",
+        "A watch survives a failover: the read after an event is not repeated",
+        (Change("quorate.client.zookeeper.tree_watch", "suppress(ConnectionLoss)", "suppress(KeyError)"),),
+        check="tests/unit/client/test_failover.py::test_znode_watch_survives_a_failover_between_an_event_and_its_read",
+    ),
+)
