@@ -49,7 +49,7 @@ MUTANTS: Final = (
         "read_past_write_lock",
         "Strict serializability: a participant serves the old value after the primary has committed",
         Change(_READS, "elif store.locks.is_write_locked(key) and", "elif False and"),
-        check=("session read", "strict serializability"),
+        check=("strong read", "session read", "bounded read", "read staleness", "strict serializability"),
     ),
     _mutant(
         "results_stay_behind",

@@ -60,6 +60,9 @@ class Proxy:
     one of a few *routes*, each of which stays with a node until that fails.
     """
 
+    stay_probability = 0.5
+    """The probability that a route stays with a node that reports an outage, so that isolated nodes get requests."""
+
     def __init__(self, world: ClientWorld) -> None:
         self._world: Final = world
         addresses = [server.split(":") for server in world.servers]
@@ -85,8 +88,7 @@ class Proxy:
         node, stays = self._routes[route], False
         try:
             response = await self._send(self._nodes[node], request)
-            # Staying for a while keeps the requests going to an isolated node.
-            stays = response.status < HTTPStatus.SERVICE_UNAVAILABLE or random.random() < 0.5
+            stays = response.status < HTTPStatus.SERVICE_UNAVAILABLE or random.random() < self.stay_probability
             return response
         finally:
             if not stays and self._routes[route] == node:

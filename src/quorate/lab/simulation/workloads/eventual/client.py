@@ -41,6 +41,9 @@ _CURRENT_RECORD: Final = ContextVar[RequestRecord]("record")
 class _SessionProxy(Proxy):
     """A proxy that records the tokens of the sessions that nodes report as lost."""
 
+    stay_probability = 0.99
+    """Writes conflict and reads are stale on an isolated node, although it refuses every retry that needs a quorum."""
+
     def __init__(self, world: ClientWorld, history: EventualHistory) -> None:
         super().__init__(world)
         self._history: Final = history
@@ -150,7 +153,7 @@ class EventualClient:
     def _new_record(self, key: str, place: str = "", mark: int | None = None) -> RequestRecord:
         """Choose a consistency level, and record the request before it is sent, because this client may be killed."""
         random, history = self._world.random, self._history
-        replicas = random.choices([*Replicas], [16, 3, 1])[0]
+        replicas = random.choices([*Replicas], [16, 3, 1] if place or not key else [12, 7, 1])[0]
         has_token = random.random() < 0.5 if replicas is Replicas.ONE else self._default_level == "session"
         record = RequestRecord(
             len(history.requests), key, self._session, replicas, has_token, self._world.now_s(), place, mark
