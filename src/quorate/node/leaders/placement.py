@@ -11,12 +11,14 @@ cluster group applies the other two with `BalanceLeader`, based on the reports t
 
 The rules cannot undo each other. The first only moves leaders away from nodes with a broken link, to strictly better
 nodes. The others only move leaders to nodes without one. If a link flaps, or a node keeps handing a leadership back,
-the time between two moves doubles.
+the time between two moves doubles. If several links fail in turn, as those of a node with heavy packet loss do, the
+leaders stop moving for short breaks. Each move restarts the timeouts of leases, which would otherwise never expire.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
@@ -38,6 +40,9 @@ from quorate.services.membership.store import ClusterStore
 
 CONFIRM_MS: Final = 300
 """A leader acts on a broken link after this time, in which the reports of all nodes catch up with the fault."""
+SHORT_BREAK_MS: Final = 10_000
+MAX_SHORT_BREAKS: Final = 3
+"""After this many short breaks within `MAX_HOLD_MS` that called for a move, a leader acts only on a longer one."""
 STABLE_MS: Final = 3_000
 """A node receives leaderships only after it has been alive for this long."""
 BALANCE_INTERVAL_MS: Final = 3 * REPORT_INTERVAL_MS
@@ -103,6 +108,9 @@ class LeaderPlacement:
         self._ranks: dict[NodeId, tuple[bool, int]] = {}
         """For this node and each peer that it reaches: whether it is in the core, and how many members it reaches."""
         self._broken_since_ms: int | None = None
+        self._has_found_better_node = False
+        """Whether the current break has called for a move."""
+        self._short_break_ends_ms: deque[int] = deque(maxlen=MAX_SHORT_BREAKS)
         self._link_hold = _Hold(MIN_HOLD_MS)
         """Keeps leaderships away from this node during and after a broken link."""
         self._retry_holds: dict[int, _Hold] = {}
@@ -117,7 +125,9 @@ class LeaderPlacement:
         """Announce this node's best core and, if it has a broken link, pass its leaderships to better nodes."""
         self._update_ranks()
         if not any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):
-            self._broken_since_ms = None
+            if self._has_found_better_node and self._is_break_short(now_ms):
+                self._short_break_ends_ms.append(now_ms)
+            self._broken_since_ms, self._has_found_better_node = None, False
         elif self._broken_since_ms is None:
             self._broken_since_ms = now_ms
         elif now_ms - self._broken_since_ms >= CONFIRM_MS:
@@ -125,6 +135,13 @@ class LeaderPlacement:
             for group in self._groups.values():
                 if group.is_ready_leader() and not group.is_transferring:
                     self._move_to_better_node(group, now_ms)
+
+    def _is_break_short(self, now_ms: int) -> bool:
+        return self._broken_since_ms is not None and now_ms - self._broken_since_ms < SHORT_BREAK_MS
+
+    def _is_flapping(self, now_ms: int) -> bool:
+        ends_ms = self._short_break_ends_ms
+        return len(ends_ms) == MAX_SHORT_BREAKS and now_ms - ends_ms[0] < MAX_HOLD_MS and self._is_break_short(now_ms)
 
     def _update_ranks(self) -> None:
         store, connectivity = self._store, self._connectivity
@@ -152,7 +169,8 @@ class LeaderPlacement:
             for node in group.replica.configuration().voters
             if node in ranks and ranks[node] > ranks[self._node_id] and self._can_take_over(group, node)
         ]
-        if better:
+        self._has_found_better_node |= bool(better)
+        if better and not self._is_flapping(now_ms):
             best_rank = max(ranks[node] for node in better)
             targets = self._prefer_zone([node for node in better if ranks[node] == best_rank])
             hold.start(now_ms)

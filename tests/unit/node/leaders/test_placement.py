@@ -142,6 +142,21 @@ def test_flapping_link_soon_stops_moving_the_leaders() -> None:
     assert terms[0] != terms[2] == cluster.terms()
 
 
+def test_links_that_fail_in_turn_stop_moving_the_leaders_until_one_stays_broken() -> None:
+    cluster = ZonedCluster()
+    terms = []
+    for peer in [0, 1] * 5:
+        cluster.partition(2, peer)
+        cluster.pass_time(2)
+        cluster.heal(2, peer)
+        cluster.pass_time(2)
+        terms.append(cluster.terms())
+    assert terms[-3] == terms[-1]
+    leader = cluster.wait_for_leader()
+    cluster.partition(2, leader)
+    cluster.wait_for_leaders({1 - leader}, 12)
+
+
 def test_node_that_fails_and_reconnects_link_by_link_moves_no_leader() -> None:
     cluster = ZonedCluster()
     leader, follower, other = cluster.leader_first()
