@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Any, Protocol
 
@@ -25,6 +25,7 @@ from quorate.net.wire.admin import (
 )
 from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.data_dir import DataDirectory
 from quorate.node.group_manager import GroupManager
 from quorate.node.host.environment import NodeEnvironment
@@ -101,26 +102,50 @@ class StatusReporter:
         conditions = (each for each in find_conditions(status) if each.subject in ("", service))
         return next((each.code for each in conditions if HealthCheck.READY in each.fails), None)
 
-    def _describe_group(self, group: ReplicatedGroup) -> GroupStatus:
-        status = group.describe()
-        return status if status.leader is not None else replace(status, reported_leader=self._find_leader(group))
+    def _describe_groups(self, groups: Sequence[ReplicatedGroup]) -> Iterator[GroupStatus]:
+        """Describe replicas, and add what the peers and the slot map say about their groups."""
+        statuses = [group.describe() for group in groups]
+        is_map_current = any(each.group == CLUSTER_GROUP and each.has_applied_read_index for each in statuses)
+        new_shards = self._groups_awaiting_slots() if is_map_current else set()
+        for group, status in zip(groups, statuses, strict=True):
+            described = replace(status, awaits_slots=status.group in new_shards)
+            if status.leader is None:
+                leader, unheard = self._find_leader(group, status), sum(map(self._is_unheard, status.voters))
+                described = replace(described, reported_leader=leader, has_unheard_quorum=group.can_elect(unheard))
+            yield described
 
-    def _find_leader(self, group: ReplicatedGroup) -> int | None:
+    def _groups_awaiting_slots(self) -> set[int]:
+        if (shard_map := self._node.members.shard_map) is None or not shard_map.target:
+            return set()
+        shards = {slots.shard for slots in shard_map.target} - {slots.shard for slots in shard_map.ranges}
+        return {group for shard, group in shard_map.groups.items() if shard in shards}
+
+    def _find_leader(self, group: ReplicatedGroup, status: GroupStatus) -> int | None:
         """Return another node that leads the group according to a reachable peer, which still reaches that node."""
         connectivity = self._node.connectivity
+        # Reports lag behind elections. A replica that has caught up would follow a reachable node if that still led.
+        deposed = connectivity.reachable if status.has_applied_read_index else ()
         for peer in sorted(connectivity.reachable):
             leader = self._node.peer_status.reported_leader(group.group_id, peer)
             outdated = (None, group.node_id, *(connectivity.unreachable_from(peer) or ()))
-            if leader not in outdated and group.has_replica_on(peer):
+            if leader not in outdated and leader not in deposed and group.has_replica_on(peer):
                 return leader
         return None
+
+    def _is_unheard(self, node: int) -> bool:
+        """Return whether another node is running, but this node does not know which leaders it follows."""
+        connectivity = self._node.connectivity
+        if connectivity.reaches(node):
+            return node != self._node.config.node and not self._node.peer_status.has_reported_leaders(node)
+        reports = (connectivity.unreachable_from(peer) or () for peer in connectivity.reachable)
+        return any(node not in unreachable for unreachable in reports) and node in self._admission.addresses()
 
     def _measure(self, replicas: Sequence[ReplicatedGroup], routers: tuple[RouterStatus, ...]) -> NodeStatus:
         """Return a status document that has no conditions yet."""
         node, admission, manager = self._node, self._admission, self._group_manager
         config, store, directory = node.config, node.members, node.members.directory
         identity, wal, tls = self._data_dir.identity, self._data_dir.wal, self._security.tls
-        groups = tuple(_with_router_stats(self._describe_group(group), routers) for group in replicas)
+        groups = tuple(_with_router_stats(group, routers) for group in self._describe_groups(replicas))
         pending_groups = {str(group): version for group, version in store.pending_groups().items()}
         services = directory.filter_services(SERVICES) or config.services
         if config.is_data_node:

@@ -246,6 +246,10 @@ class GroupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the replica has caught up, by applying a read index that it obtained since it started."""
     reported_leader: int | None = None
     """If `leader` is None, the leader according to a connected peer."""
+    has_unheard_quorum: bool = False
+    """If `leader` is None, whether a quorum of the voters is running, but this node has no report from them."""
+    awaits_slots: bool = False
+    """Whether this is a new shard, to which a reshard has not moved any slot yet."""
     asleep: bool = False
     """Whether the group is idle and sends no heartbeats of its own."""
     protocol_state: Mapping[str, int | str] = {}

@@ -147,7 +147,8 @@ class PeerTracker:
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
         """Process a peer's periodic report: its applied indexes, membership version, format, checksums and quotas."""
         self._applied_indexes.setdefault(peer, {}).update(report.applied)
-        self._leaders.setdefault(peer, {}).update(report.leaders)
+        if report.leaders:
+            self._leaders.setdefault(peer, {}).update(report.leaders)
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
         if report.quotas is not None:
             self._quotas.on_report(peer, report.quotas)
@@ -173,6 +174,9 @@ class PeerTracker:
     def reported_index(self, group_id: int, peer: NodeId) -> int:
         """See `GroupHost.reported_index`."""
         return self._applied_indexes.get(peer, {}).get(group_id, 0)
+
+    def has_reported_leaders(self, peer: NodeId) -> bool:
+        return peer in self._leaders
 
     def reported_leader(self, group_id: int, peer: NodeId) -> NodeId | None:
         """Return the leader of a group according to the peer's last report."""

@@ -10,7 +10,9 @@ rolling restart must wait until the restarted node is of use to its quorums. The
   own commit index proves nothing, because that is as far behind as its log. A new member, which votes nowhere yet,
   needs all of its replicas, and so their snapshots.
 - A shard without a leader is exempt while the node reaches the cluster group's leader and no peer reports a leader for
-  that shard. Every other node would fail the same requests, and only those.
+  that shard. Every other node would fail the same requests, and only those. The lack of reports proves nothing while a
+  quorum of the shard's voters is running but has not reported to this node, as just after a restart.
+- A new shard is exempt until it owns a slot, because a reshard starts its replicas on all nodes at once.
 """
 
 from __future__ import annotations
@@ -114,7 +116,7 @@ NO_LEADER: Final = ConditionType(
     Severity.CRITICAL,
     _UNAVAILABLE,
     "Neither the node nor a peer that it reaches knows a leader of the group. The node stays ready if this is the "
-    "cluster group, a failing service, a shard in which it does not vote, or a lost shard.",
+    "cluster group, a failing service, a shard in which it does not vote, or a lost or new shard.",
     _NETWORK_ADVICE,
 )
 LEADER_UNREACHABLE: Final = ConditionType(
@@ -122,7 +124,7 @@ LEADER_UNREACHABLE: Final = ConditionType(
     Severity.CRITICAL,
     _UNAVAILABLE,
     "A peer reports a leader of the group, but the node does not hear from that leader. The node stays ready if this "
-    "is the cluster group, a failing service, or a shard in which it does not vote.",
+    "is the cluster group, a failing service, a new shard, or a shard in which it does not vote.",
     _NETWORK_ADVICE,
 )
 LEADER_NOT_READY: Final = ConditionType(
@@ -137,7 +139,7 @@ CATCHING_UP: Final = ConditionType(
     Severity.WARNING,
     _BEHIND,
     "A replica has not applied a read index since it started. The node stays ready if the replica belongs to a lost "
-    "shard, or is a learner of a shard or the cluster group on a node that votes elsewhere.",
+    "or new shard, or is a learner of a shard or the cluster group on a node that votes elsewhere.",
     _LAG_ADVICE,
 )
 APPLY_LAG: Final = ConditionType(
@@ -222,8 +224,9 @@ def _replica_conditions(status: NodeStatus) -> Iterator[Condition]:
     is_new_member = all(group.role == "learner" for group in status.groups)
     for group in status.groups:
         name, is_shard = group.name, group.service in sharded
-        is_lost = is_shard and reaches_cluster_leader and group.leader is None and group.reported_leader is None
-        is_needed = (group.role != "learner" or is_new_member) and not is_lost
+        may_have_leader = group.leader is not None or group.reported_leader is not None or group.has_unheard_quorum
+        is_lost = is_shard and reaches_cluster_leader and not may_have_leader
+        is_needed = (group.role != "learner" or is_new_member) and not is_lost and not group.awaits_slots
         # If one service fails, a load balancer must keep using the others.
         has_clients = group.group != CLUSTER_GROUP and group.service not in status.service_problems
         is_whole_service = has_clients and not is_shard

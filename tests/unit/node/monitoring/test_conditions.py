@@ -76,10 +76,10 @@ def set_links(cluster: ZooKeeperCluster, node: int, peers: Iterable[int], *, is_
         (network.cut if is_cut else network.heal)(node_host(node), node_host(peer))
 
 
-def ask_isro(cluster: ZooKeeperCluster, node: int) -> bytes:
+def send_command(cluster: ZooKeeperCluster, node: int, word: bytes = b"isro") -> bytes:
     async def ask() -> bytes:
         reader, writer = await asyncio.open_connection(*parse_address(cluster.client_addresses()[node]))
-        writer.write(b"isro")
+        writer.write(word)
         return await reader.read()
 
     return cluster.run(ask())
@@ -98,9 +98,10 @@ def test_node_whose_listener_opened_without_a_leader_is_ready_only_after_a_read_
     set_links(cluster, 2, [0, 1], is_cut=False)
     cluster.wait_for(lambda: replica.leadership.leader)
     assert "catching_up" in obstacles(node.status())
-    assert ask_isro(cluster, 2) == b"null"
+    assert send_command(cluster, 2) == b"null" and b"not currently serving" in send_command(cluster, 2, b"srvr")
+    assert b"zk_server_state" in send_command(cluster, 2, b"mntr")
     cluster.pass_time(3)
-    assert not obstacles(node.status()) and ask_isro(cluster, 2) == b"rw"
+    assert not obstacles(node.status()) and send_command(cluster, 2) == b"rw"
 
 
 def test_both_ends_report_a_link_that_drops_packets_in_one_direction() -> None:

@@ -72,9 +72,12 @@ class ServerView:
     """When the frontend began to accept connections."""
 
     def is_serving(self) -> bool:
-        if self.read_only.is_active:
-            return not self.config.is_disk_hung()
-        return self.group.leadership.leader is not None and self.config.unready_reason() is None
+        has_data = self.group.leadership.leader is not None or self.read_only.is_active
+        return has_data and not self.config.is_disk_hung()
+
+    def is_ready(self) -> bool:
+        """Return the result for the probes `isro` and `srvr`. Monitoring still needs `mntr` if the disk is full."""
+        return self.is_serving() and (self.read_only.is_active or self.config.unready_reason() is None)
 
     def packets(self) -> tuple[int, int]:
         """Return the requests received, and the responses and watch events sent, since the last `srst`."""
@@ -100,7 +103,7 @@ def run_command(request: bytes, server: ServerView) -> Iterator[bytes] | None:
         lines = [str(server.counters.trace_mask)]
     elif word in _ALWAYS_AVAILABLE:
         lines = _ALWAYS_AVAILABLE[word](server)
-    elif server.is_serving():
+    elif server.is_ready() if word == "srvr" else server.is_serving():
         lines = _WHILE_SERVING[word](server)
     else:
         lines = ["This ZooKeeper instance is not currently serving requests\n"]
@@ -157,7 +160,7 @@ def _mode(server: ServerView, status: GroupStatus) -> str:
 
 
 def _isro(server: ServerView) -> Iterator[str]:
-    yield "null" if not server.is_serving() else "ro" if server.read_only.is_active else "rw"
+    yield "null" if not server.is_ready() else "ro" if server.read_only.is_active else "rw"
 
 
 def _srvr(server: ServerView, *, lists_clients: bool = False) -> Iterator[str]:

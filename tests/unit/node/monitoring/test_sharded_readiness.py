@@ -1,0 +1,63 @@
+"""Tests the readiness of simulated nodes during a reshard, a shard's election and a restart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import permutations
+
+import pytest
+
+from quorate.lab.simulation.harness.cluster import node_host
+from quorate.lab.simulation.runtime.gc_control import isolated_run
+from quorate.net.wire.admin import HealthCheck
+from quorate.node.config.protocols import CLUSTER_GROUP
+from tests.support.objects_cluster import Cluster, sharded_cluster
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def _isolate() -> Iterator[None]:
+    with isolated_run():
+        yield
+
+
+def sample_readiness(cluster: Cluster, nodes: list[int], duration_s: float) -> Iterator[bool]:
+    for _ in range(int(duration_s / 0.04)):
+        cluster.sleep(0.04)
+        yield from (not cluster.nodes.nodes[node].status().failing(HealthCheck.READY) for node in nodes)
+
+
+def test_nodes_stay_ready_during_a_reshard_and_a_leadership_transfer() -> None:
+    cluster = Cluster()
+    for source, target in permutations(map(node_host, range(3)), 2):
+        cluster.simulation.network.link(source, target).delay_s = 0.04, 0.041
+    cluster.sleep(3)
+    cluster.start_reshard(2, 3)
+    assert all(sample_readiness(cluster, [0, 1, 2], 3))
+
+    leader = cluster.leader_of(0)
+    node = cluster.nodes.nodes[leader]
+    [group] = (group for group in node.groups() if group.name == "objects/0")
+    cluster.simulation.start(cluster.nodes.machine(leader), node.leader_transfer.transfer(group, "request", "a test"))
+    assert all(sample_readiness(cluster, [0, 1, 2], 1))
+    assert cluster.leader_of(0) != leader
+
+
+def test_restarted_node_waits_for_the_replicas_that_only_its_peers_reach() -> None:
+    cluster = sharded_cluster(6, 2, 3)
+    cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)))
+    shard = int(cluster.nodes.leader(CLUSTER_GROUP) in cluster.replicas(0))
+    node, *others = cluster.replicas(shard)
+    cluster.nodes.kill(node)
+    for other in others:
+        cluster.simulation.network.cut(node_host(other), node_host(node))
+    cluster.sleep(1)
+    cluster.boot(node)
+    cluster.wait_until(lambda: node in cluster.routers())
+    assert not any(sample_readiness(cluster, [node], 3))
+
+    for other in others:  # Now the shard is lost.
+        cluster.nodes.kill(other)
+    cluster.sleep(1)
+    assert all(sample_readiness(cluster, [node], 0.2))
