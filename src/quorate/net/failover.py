@@ -49,6 +49,10 @@ STAGGER_S: Final = 0.25
 """The head start of one node's probe over the next, as RFC 8305 recommends."""
 OUTCOME_WAIT_S: Final = 2.25
 """A request that cannot be repeated waits at least this long for its response."""
+MAX_UNSERVED_S: Final = 5.0
+"""A node that passes its probes is left nevertheless once all its calls have failed for this long."""
+REDIAL_INTERVAL_S: Final = 1.0
+"""How often a client tries a new connection while the only address that responds has no leader."""
 
 
 class Health(enum.IntEnum):
@@ -79,6 +83,13 @@ class Node(ABC):
         """Whether an attempt has ended without a response since the last probe began."""
         self.ticks_since_probe = 0
         self.silent_ticks = 0
+        self.served_at_s = -inf
+        self.unserved_since_s = inf
+        """Since when calls have waited in vain, without a served one in between."""
+
+    def on_served(self) -> None:
+        """Record that the node has served a call. See `Failover.report_unserved`."""
+        self.served_at_s, self.unserved_since_s = asyncio.get_running_loop().time(), inf
 
     @abstractmethod
     async def probe(self) -> bool:
@@ -89,6 +100,10 @@ class Node(ABC):
         Raises:
             OSError: The node cannot be used. The message says why.
         """
+
+    async def probe_new_connection(self) -> bool:
+        """Like `probe`, but switch to a new connection if that has a leader, as it may behind a load balancer."""
+        return await self.probe()
 
     @property
     @abstractmethod
@@ -162,6 +177,7 @@ class Failover(Generic[N]):
         self._search_task: asyncio.Task[None] | None = None
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._redial_at_s = inf
         self.is_closed = False
 
     def set_nodes(self, nodes: Sequence[N]) -> None:
@@ -233,6 +249,13 @@ class Failover(Generic[N]):
         if node in self.nodes:
             self._set_health(node, Health.LEADERLESS, "no leader")
 
+    def report_unserved(self, node: N, started_s: float) -> None:
+        """Record that a call has waited in vain. A node can know a leader and serve nothing, if it is far behind."""
+        if node.health is Health.HEALTHY:
+            node.unserved_since_s = min(node.unserved_since_s, max(started_s, node.served_at_s))
+            if asyncio.get_running_loop().time() - node.unserved_since_s >= MAX_UNSERVED_S:
+                self.report_failure(node, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
+
     def move_to(self, node: N) -> None:
         """Make a node `current`. Attempts on the previous node continue while that is healthy."""
         previous, self.current, self._alternative = self.current, node, None
@@ -269,8 +292,12 @@ class Failover(Generic[N]):
         return task
 
     async def _run_probe(self, node: N) -> None:
+        probe, now_s = node.probe, asyncio.get_running_loop().time()
+        is_only_choice = all(other is node or other.health is Health.FAILED for other in self.nodes)
+        if is_only_choice and node.health is Health.LEADERLESS and now_s >= self._redial_at_s:
+            probe, self._redial_at_s = node.probe_new_connection, now_s + REDIAL_INTERVAL_S
         try:
-            health, problem = (Health.HEALTHY, "") if await node.probe() else (Health.LEADERLESS, "no leader")
+            health, problem = (Health.HEALTHY, "") if await probe() else (Health.LEADERLESS, "no leader")
         except OSError as error:
             health, problem = Health.FAILED, str(error) or "no response"
         if self._probes.get(node) is asyncio.current_task():
@@ -318,6 +345,7 @@ class Failover(Generic[N]):
         previous, node.health, node.problem = node.health, health, problem
         node.is_confirmed = is_confirmed or (node.is_confirmed and health is previous)
         if health is not previous:
+            node.on_served()  # Time that calls spent waiting for an election does not count.
             if problem:
                 self._log.info("cannot use %s: %s", node.name, problem)
             if node is self.current:
@@ -333,6 +361,7 @@ class Failover(Generic[N]):
                 self._search_task.cancel()
                 self._search_task = None
         else:
+            self._redial_at_s = asyncio.get_running_loop().time() + REDIAL_INTERVAL_S
             self.start_search()
         # The caller may be inside an attempt, and must not cancel its own task.
         asyncio.get_running_loop().call_soon(self._abandon_attempts)
@@ -382,7 +411,7 @@ class Failover(Generic[N]):
         while True:
             start = self.nodes.index(self.current) + 1 if self.current in self.nodes else 0
             for node in sorted(self.nodes[start:] + self.nodes[:start], key=lambda each: each.health is Health.FAILED):
-                if node in self.nodes and node not in self._probes:
+                if node in self.nodes and (node not in self._probes or node.ticks_since_probe == 0):
                     await asyncio.wait([self.probe(node)], timeout=STAGGER_S)
             await backoff.sleep()
             if not self._waiters and not any(node.attempts for node in self.nodes):

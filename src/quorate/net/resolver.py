@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.common.runtime.loop_thread import is_thread_refused_at_exit, start_daemon_thread
+from quorate.net.failover import STAGGER_S
 
 T = TypeVar("T")
 Lookup: TypeAlias = asyncio.Future[Sequence[Any] | Exception]
@@ -37,9 +38,47 @@ thread for each name, and its late response is still used.
 async def connect_by_name(
     connect: Callable[..., Awaitable[T]], address: tuple[str, int], context: ssl.SSLContext | None
 ) -> T:
-    """Resolve the host of `address`, and then call `connect_to_any`."""
-    host = address[0]
-    return await connect_to_any(connect, [host] if _is_simulated() else await resolve(host), address, context)
+    """Call `connect`, which is like `asyncio.open_connection`, for the first IP address of a host that accepts."""
+    host, port = address
+    ips = [host] if _is_simulated() else await resolve(host)
+    if len(ips) == 1:
+        return await connect_to_any(connect, ips, address, context)
+    options = {} if context is None else {"ssl": context, "server_hostname": host}
+    return await connect(sock=await _open_first_socket(ips, port), **options)
+
+
+async def _open_first_socket(ips: list[str], port: int) -> socket.socket:
+    """Make staggered, overlapping connection attempts (RFC 8305), so that a silent address does not hide the others."""
+    untried = [*ips]
+    attempts: list[asyncio.Task[socket.socket]] = []
+    pending: set[asyncio.Task[socket.socket]] = set()
+    try:
+        while untried or pending:
+            if untried:
+                attempts.append(asyncio.create_task(_open_socket(untried.pop(0), port)))
+                pending.add(attempts[-1])
+            done, pending = await asyncio.wait(pending, timeout=STAGGER_S, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                if attempt.exception() is None:
+                    attempts.remove(attempt)
+                    return attempt.result()
+        return attempts[0].result()  # This raises the first error.
+    finally:
+        for attempt in attempts:
+            if not attempt.cancel() and not attempt.cancelled() and attempt.exception() is None:
+                attempt.result().close()
+
+
+async def _open_socket(ip: str, port: int) -> socket.socket:
+    # asyncio disables Nagle's algorithm only if the protocol is explicit.
+    sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    try:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, (ip, port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 async def connect_to_any(

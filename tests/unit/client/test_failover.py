@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from functools import partial
 from itertools import product
 from random import Random
 from typing import Any
@@ -20,6 +19,7 @@ from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedClu
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import ServerOptions, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
+from quorate.net.grpc.status import Code, GrpcError
 from quorate.services.etcd import service as etcd_service
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.zookeeper import service as zookeeper_service
@@ -93,10 +93,11 @@ class Proxy:
         self._writers: list[asyncio.StreamWriter] = []
 
     async def start(self, server: str) -> None:
-        await asyncio.start_server(partial(self._accept, server), CLIENT, 9000)
+        self.server = server
+        await asyncio.start_server(self._accept, CLIENT, 9000)
 
-    async def _accept(self, server: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        host, port = server.split(":")
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        host, port = self.server.split(":")
         server_reader, server_writer = await asyncio.open_connection(host, int(port))
         self._writers += (writer, server_writer)
         self.tasks += map(asyncio.create_task, (self._copy(reader, server_writer), self._copy(server_reader, writer)))
@@ -199,6 +200,27 @@ def test_call_fails_at_its_deadline_and_names_the_nodes(is_silent: bool) -> None
         asyncio.get_running_loop().call_later(0.5, client._context.etcd.drop_connection)  # forces a second attempt
         await asyncio.gather(expect_failure(client.get("a")), expect_failure(client.queue("a").put(1)))
         await asyncio.gather(expect_failure(client.put("a", 1)), expect_failure(client.watch("a").open()))
+
+    world.run(scenario())
+
+
+def test_call_that_is_queued_behind_a_batch_keeps_its_deadline() -> None:
+    world = World(1)
+
+    async def scenario() -> None:
+        counter = world.client(timeout=4).counter("a")
+        await counter.add()
+        world.isolate(1)
+        calls = []
+        for delay_s in (0.5, 3, 0.9):
+            calls.append(asyncio.create_task(counter.add()))
+            await asyncio.sleep(delay_s)
+        assert isinstance(calls[0].exception(), quorate.OutcomeUnknown) and not calls[1].done()
+        with pytest.raises(quorate.Unavailable, match=world.addresses[0]):
+            await asyncio.wait_for(calls[1], 0.2)
+        world.simulation.network.heal(CLIENT, world.hosts[0])
+        world.simulation.network.heal(world.hosts[0], CLIENT)
+        assert await calls[2] in (2, 3)
 
     world.run(scenario())
 
@@ -310,6 +332,63 @@ def test_node_that_passes_probes_but_serves_nothing_is_left() -> None:
         await GrpcServer({"/etcdserverpb.KV/Range": UnaryMethod(lambda *_: None)}, ServerOptions()).start(CLIENT, 9000)
         client = world.client([f"{CLIENT}:9000", *world.addresses])
         await repeat_until_success(lambda: asyncio.wait_for(client.get("a"), 1))
+
+    world.run(scenario())
+
+
+def test_isolated_node_behind_load_balancer_is_left() -> None:
+    world, proxy = World(), Proxy()
+
+    async def scenario() -> None:
+        await proxy.start(world.addresses[0])
+        client = world.client([proxy.address])
+        async with client.watch("a") as changes:
+            world.isolate(1, is_silent=False)
+            proxy.server = world.addresses[1]
+            await world.client(world.addresses[1:]).put("a", 1)
+            assert all(await asyncio.wait_for(asyncio.gather(client.get("a"), anext(changes)), 3))
+
+    world.run(scenario())
+
+
+def test_client_backs_off_if_every_node_ends_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(1)
+
+    async def serve(_: object) -> None:
+        await asyncio.sleep(0.001)
+        raise GrpcError(Code.UNAVAILABLE, "no healthy upstream")
+
+    async def scenario() -> None:
+        etcd = world.client(world.addresses * 2)._context.etcd
+        monkeypatch.setattr(etcd._watches, "serve", serve)
+        etcd.start()
+        await asyncio.sleep(0.5)
+        assert etcd.connections < 10
+
+    world.run(scenario())
+
+
+def test_idle_zookeeper_client_does_not_take_a_silent_node_for_healthy() -> None:
+    world = World(1, zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient([*world.addresses, "10.9.9.9:1"], InOrder(0)) as client:
+            client.failover.report_failure(client.failover.nodes[0], "no response")
+            await asyncio.sleep(0.1)
+            await asyncio.wait_for(client.get("/"), 0.1)
+
+    world.run(scenario())
+
+
+def test_unanswered_zookeeper_write_names_the_nodes() -> None:
+    world = World(1, zookeeper=True)
+
+    async def scenario() -> None:
+        async with zookeeper_client([*world.addresses, "10.9.9.9:1"]) as client:
+            await client.put("a", 1)
+            world.isolate(1)
+            with pytest.raises(quorate.OutcomeUnknown, match=f"{world.addresses[0]}.*10.9.9.9"):
+                await client.put("a", 2)
 
     world.run(scenario())
 

@@ -235,6 +235,48 @@ def test_request_is_repeated_when_only_a_new_connection_works(servers: Servers) 
     servers.run(call_during_outage(), within_s=9)
 
 
+@pytest.mark.parametrize("kind", ["call", "eventual-write", "consul-read"])
+@pytest.mark.parametrize("deadline_s", [1, 11])
+def test_node_that_passes_probes_but_serves_nothing_is_left(servers: Servers, kind: str, deadline_s: int) -> None:
+    for host in HOSTS[1:]:  # The failed node responds to a probe first.
+        servers.simulation.network.link(host, "client").delay_s = (0.04, 0.04)
+    servers.run((request := make_request(kind))())
+    servers.delays_s[0] = 600
+    for _ in range(0, 6, deadline_s):
+        with contextlib.suppress(TimeoutError, quorate.QuorateError):
+            servers.run(request(), within_s=deadline_s)
+    for _ in range(2):
+        servers.run(request())
+
+
+def test_one_stuck_call_among_served_ones_causes_no_failover(servers: Servers) -> None:
+    request = make_request("consul-read")
+
+    async def scenario() -> None:
+        servers.delays_s[0] = 600
+        stuck = asyncio.create_task(request())
+        await asyncio.sleep(6)
+        servers.delays_s[0] = 0
+        await request()
+        stuck.cancel()
+        await asyncio.sleep(1)
+        await request()
+
+    servers.run(scenario(), within_s=8)
+    assert servers.receivers == [0, 0, 0]
+
+
+def test_isolated_node_behind_load_balancer_is_left(servers: Servers) -> None:
+    backend = 0
+    servers.run(asyncio.start_server(lambda reader, writer: servers._serve(backend, reader, writer), "client", 80))
+    client = ConsulKVClient("consul://client:80", random=Random(0))
+    servers.leaderless.add(0)
+    with pytest.raises(TimeoutError):
+        servers.run(client.get("a"), within_s=0.9)
+    backend = 1
+    servers.run(client.get("a"))
+
+
 def test_client_ignores_a_leader_that_only_its_peers_reach(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     servers.hint, request = "leader=3", make_request("call")
     assert servers.settle(request) == {3}

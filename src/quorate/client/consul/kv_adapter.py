@@ -23,7 +23,7 @@ from quorate.common.runtime.random_source import RandomSource
 from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
 from quorate.net.failover import Failover
 from quorate.net.http1.client import ClientResponse, HttpClient, was_sent
-from quorate.net.http1.failover import HttpNode, NodeRotation
+from quorate.net.http1.failover import HttpNode, NodeRotation, track_service
 from quorate.net.wire.consul import LEADER_PATH, reports_no_leader
 
 LOG: Final = logging.getLogger("quorate.client.consul")
@@ -191,7 +191,8 @@ class ConsulKVClient:
             try:
                 async with asyncio.timeout_at(deadline_s):
                     with self._failover.attempt(server, can_repeat=is_read, is_stream=wait_s > 0):
-                        response = await server.client.request(method, path, self._headers, body)
+                        request = server.client.request(method, path, self._headers, body)
+                        response = await (request if wait_s else track_service(self._failover, server, request))
                 return _check_status(response, is_read)
             except Unavailable as error:
                 rotation.on_refusal(server, str(error))

@@ -78,8 +78,8 @@ R = TypeVar("R")
 LOG: Final = logging.getLogger("quorate.client.etcd")
 
 LOGIN_TIMEOUT_S: Final = 2.0
-MAX_UNSERVED_S: Final = 5.0
-"""A member that passes its probes is left nevertheless once all its calls have failed for this long."""
+STABLE_CONNECTION_S: Final = 1.0
+"""The client backs off after a connection that has lasted for less than this."""
 WATCH_CHECK_INTERVAL_S: Final = 5.0
 """The client stops probing at most this long after its last watch has ended."""
 RETRY_BUDGET_RATIO: Final = 0.9
@@ -434,7 +434,7 @@ class EtcdClient:
                     response = await channel.unary(
                         f"/etcdserverpb.{method}", message, timeout_s, REQUIRE_LEADER if needs_leader else ()
                     )
-                member.unserved_since_s = inf
+                member.on_served()
                 return response_type.FromString(response)
             except GrpcError as error:
                 rejection = error
@@ -518,11 +518,10 @@ class EtcdClient:
                 self.failover.report_no_leader(member)
 
     def _on_unserved(self, connection: _Connection, started_s: float) -> None:
-        """Leave a member that knows a leader but serves nothing, for example because it is far behind."""
-        member = connection.member
-        member.unserved_since_s = min(member.unserved_since_s, started_s) if member.health is Health.HEALTHY else inf
-        if asyncio.get_running_loop().time() - member.unserved_since_s >= MAX_UNSERVED_S:
-            self._report_failure(connection, f"no call has succeeded for {MAX_UNSERVED_S:g} s")
+        if connection is self._connection:
+            self.failover.report_unserved(connection.member, started_s)
+            if connection.member.health is Health.FAILED:
+                self._set_connection(None)  # The next call may start before `_serve` runs.
 
     def _report_failure(self, connection: _Connection, problem: str) -> None:
         member, channel = connection
@@ -544,14 +543,19 @@ class EtcdClient:
 
     async def _run(self) -> None:
         """Use the member that `Failover` chooses, until the client is closed."""
+        loop, backoff = asyncio.get_running_loop(), self.backoff()
         while (member := await self.failover.choose()) is not None:
-            connection = _Connection(member, member.channel)
+            connection, started_s = _Connection(member, member.channel), loop.time()
             # A failure is ignored here, because the first call will report it.
             await self._log_in(connection, connection.channel.metadata)
             await self._may_connect.wait()
             if self._is_current(connection):
                 await self._serve(connection)
             self._report_failure(connection, "the connection was closed")
+            if loop.time() - started_s < STABLE_CONNECTION_S:
+                await backoff.sleep()
+            else:
+                backoff.reset()
 
     def _is_current(self, connection: _Connection) -> bool:
         return connection.member is self.failover.current and connection.channel.is_connected
@@ -569,7 +573,6 @@ class EtcdClient:
         ]
         try:
             while self._is_current(connection) and self._may_connect.is_set():
-                member.unserved_since_s = inf
                 self._set_connection(None if member.health is Health.FAILED else connection)
                 await self.failover.wait_for_change()
         finally:

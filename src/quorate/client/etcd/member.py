@@ -7,7 +7,7 @@ HTTP/2 pings would say nothing about the leader, and etcd disconnects a client t
 from __future__ import annotations
 
 import asyncio
-from math import inf
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from quorate.client.etcd.errors import is_no_leader
@@ -41,8 +41,6 @@ class Member(Node):
         """After GOAWAY, a channel still finishes its calls."""
         self.request_bytes = 0
         """The total size of the requests in flight."""
-        self.unserved_since_s = inf
-        """The start of the first call that has failed or was cancelled since the member last served one."""
 
     @property
     def last_received_s(self) -> float:
@@ -67,6 +65,19 @@ class Member(Node):
             for check in checks:
                 check.cancel()
                 check.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    async def probe_new_connection(self) -> bool:
+        spare, is_better = Channel(*self._address, self._tls), False
+        try:
+            with suppress(ConnectionError):  # The member may just be at its connection limit.
+                is_better = await _check(spare)
+            if await self.probe():  # An election may just have ended.
+                return True
+            if is_better:
+                self.channel, spare = spare, self.channel
+            return is_better
+        finally:
+            spare.abort()
 
     async def _check_on_second_connection(self) -> bool:
         """Find out whether only the channel is silent: it is busy with an upload, or a firewall has dropped it."""

@@ -54,7 +54,7 @@ class ExpiryLeases:
         self._etcd = context.etcd
         self._ttl_s, self._sharing_s, self._trusts_clock = map(int, arguments.split())
         self._batcher: Batcher[int, int] = Batcher(
-            context.tasks, self._get_for_batch, MAX_WRITES_PER_LEASE, weight=lambda writes: writes
+            context, self._get_for_batch, MAX_WRITES_PER_LEASE, weight=lambda writes: writes
         )
         self._lease = 0
         self._use_until_s = 0.0

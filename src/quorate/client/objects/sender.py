@@ -38,7 +38,7 @@ from quorate.errors import (
 )
 from quorate.net.http1.batch import BATCH_PATH, BatchedRequest
 from quorate.net.http1.client import ClientResponse, was_sent
-from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation
+from quorate.net.http1.failover import MAX_SILENCE_S, NodeRotation, track_service
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import NO_DEDUPLICATION, SESSION_TOO_LARGE
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
@@ -326,7 +326,8 @@ class RequestSender:
         try:
             async with asyncio.timeout_at(deadline_s):
                 with self._nodes.failover.attempt(node, can_repeat=can_repeat, needs_leader=needs_leader):
-                    response = await node.client.request(method, path, headers, body, on_data)
+                    request = node.client.request(method, path, headers, body, on_data)
+                    response = await track_service(self._nodes.failover, node, request)
         finally:
             self._in_flight -= 1
         self._learn(node, response, session)

@@ -92,7 +92,7 @@ class JobProducer:
         self._context = context
         self._root = root
         self._batcher: Batcher[Sequence[NewJob], list[bytes]] = Batcher(
-            context.tasks, self._put_batch, MAX_TXN_BYTES, weight=_group_weight
+            context, self._put_batch, MAX_TXN_BYTES, weight=_group_weight
         )
 
     async def put(self, group: Sequence[NewJob]) -> list[bytes]:
@@ -153,7 +153,7 @@ class JobConsumer:
         self._delayed_prefix = policy.root + b"later/"
         self._taken_prefix = policy.root + b"taken/"
         self._batcher: Batcher[bool, TakeResult] = Batcher(
-            context.tasks, self._take_batch, TAKE_BATCH_SIZE, on_abandoned=self._requeue_abandoned
+            context, self._take_batch, TAKE_BATCH_SIZE, on_abandoned=self._requeue_abandoned
         )
         self._candidate_count = 1
         """How many jobs each take may choose from. It grows with the contention from other consumers."""

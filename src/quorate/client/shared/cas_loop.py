@@ -37,7 +37,7 @@ class CasLoop:
         """The revision of the value's last change, or 0 if the key did not exist."""
         self.refreshed_at_s = -inf
         """The loop time at which a server last confirmed the value."""
-        self._batcher: Batcher[Update[Any], Any] = Batcher(context.tasks, self._apply_batch, UPDATE_BATCH_SIZE)
+        self._batcher: Batcher[Update[Any], Any] = Batcher(context, self._apply_batch, UPDATE_BATCH_SIZE)
 
     async def apply(self, update: Update[R]) -> R:
         """Apply `update` to the latest value and return its result. It is called again after each conflict.

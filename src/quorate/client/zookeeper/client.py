@@ -527,9 +527,9 @@ class ZooKeeperClient:
                 connection.abort("the client was suspended while connecting")
             await backoff.sleep()
 
-    def _needs_probes(self) -> bool:
-        """Return whether the client waits for anything, and has a choice of servers."""
-        is_idle = self._connection is not None and self._connection.is_idle and self._watches.is_empty
+    def _needs_probes(self, server: Server) -> bool:
+        """Return false for the only server, and for the connected one while the client waits for nothing."""
+        is_idle = server.connection is not None and server.connection.is_idle and self._watches.is_empty
         return not is_idle and len(self.failover.nodes) > 1
 
     def _is_connecting(self) -> bool:

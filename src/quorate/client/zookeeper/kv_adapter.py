@@ -159,6 +159,16 @@ class ZooKeeperKVClient:
         async with self._deadline():
             await self._client.start()
 
+    @asynccontextmanager
+    async def _write(self, path: str) -> AsyncIterator[None]:
+        """Connect for a write, and translate its errors."""
+        try:
+            with translate_errors(path):
+                await self._connect()
+                yield
+        except OutcomeUnknown as error:
+            raise OutcomeUnknown(f"{error}; {self._client.failover.describe()}") from error.__cause__
+
     async def _repeat(self, read: Callable[[str], Awaitable[R]], path: str) -> R:
         """Return `read(path)`, which is repeated after a lost connection."""
         async with self._deadline():
@@ -188,8 +198,7 @@ class ZooKeeperKVClient:
     async def put(self, key: str, value: Value) -> int:
         """Write a znode, creating it if necessary, and return the zxid of the write."""
         path, data = self._path(key), encode_value(value)
-        with translate_errors(path):
-            await self._connect()
+        async with self._write(path):
             while True:
                 try:
                     return (await self._client.set(path, data)).mzxid
@@ -202,8 +211,7 @@ class ZooKeeperKVClient:
     async def create(self, key: str, value: Value) -> int:
         """Create a znode and return the zxid of the write. Raises `Conflict` if it already exists."""
         path = self._path(key)
-        with translate_errors(path):
-            await self._connect()
+        async with self._write(path):
             return await self._create(path, encode_value(value))
 
     async def _create(self, path: str, data: bytes) -> int:
@@ -222,8 +230,7 @@ class ZooKeeperKVClient:
             Refused: The server is Apache ZooKeeper. It compares only versions, which restart when a znode is recreated.
         """
         path = self._path(entry.key)
-        with translate_errors(path):
-            await self._connect()
+        async with self._write(path):
             # A read rejects most stale entries without a log entry. Only the conditional write makes this safe.
             stat = await self._client.exists(path)
             if stat is not None and stat.mzxid > entry.revision:
@@ -241,8 +248,7 @@ class ZooKeeperKVClient:
     async def delete(self, key: str) -> bool:
         """Delete a znode and return whether it existed. Raises `Conflict` if it has children."""
         path = self._path(key)
-        with translate_errors(path):
-            await self._connect()
+        async with self._write(path):
             try:
                 await self._client.delete(path)
             except NoNode:

@@ -18,7 +18,7 @@ from quorate.net.resolver import connect_by_name
 class Server(Node):
     """One address of the ensemble."""
 
-    def __init__(self, endpoint: str, tls: ssl.SSLContext | None, needs_probes: Callable[[], bool]) -> None:
+    def __init__(self, endpoint: str, tls: ssl.SSLContext | None, needs_probes: Callable[[Server], bool]) -> None:
         """While `needs_probes` returns false, the server counts as healthy and is sent no probe."""
         host, _, port = endpoint.rpartition(":")
         if not host or not port.isdigit():
@@ -35,7 +35,7 @@ class Server(Node):
         return 0.0 if self.connection is None else self.connection.last_activity_s
 
     async def probe(self) -> bool:
-        if not self._needs_probes():
+        if not self._needs_probes(self):
             return True
         if (connection := self.connection) is not None and not connection.is_ping_pending:
             # A ping is cheaper than a connection, but its reply waits for the leader, and behind a large request.

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
+from http import HTTPStatus
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -23,6 +24,7 @@ MAX_SILENCE_S: Final = 1.0
 """After this long without data from a node, a probe precedes a retry or a write that cannot be repeated."""
 INITIAL_BACKOFF_S: Final = 0.02
 MAX_BACKOFF_S: Final = 0.5
+_OUTAGE_STATUSES: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 class HttpNode(Node):
@@ -69,13 +71,38 @@ class HttpNode(Node):
                 self.probe_failed_at_s = loop.time()
             raise
         # A new connection works where an old one did not, as after a reboot. The other old ones may never recover.
-        for attempt in self.attempts:
-            if attempt.can_repeat and attempt.started_s < self._probe_lost_at_s:
-                attempt.abandon()
+        self._abandon_repeatable(self._probe_lost_at_s)
         return has_leader
+
+    async def probe_new_connection(self) -> bool:
+        self.client.close_idle()
+        if has_leader := await self.probe():
+            self._abandon_repeatable(inf)
+        return has_leader
+
+    def _abandon_repeatable(self, started_before_s: float) -> None:
+        for attempt in self.attempts:
+            if attempt.can_repeat and attempt.started_s < started_before_s:
+                attempt.abandon()
 
 
 N = TypeVar("N", bound=HttpNode)
+
+
+async def track_service(failover: Failover[N], node: N, request: Awaitable[ClientResponse]) -> ClientResponse:
+    """Return the response to a request, and tell `failover` if the node has made it wait in vain."""
+    loop = asyncio.get_running_loop()
+    started_s = loop.time()
+    try:
+        response = await request
+    except asyncio.CancelledError:  # includes timeouts
+        failover.report_unserved(node, started_s)
+        raise
+    if response.status in _OUTAGE_STATUSES and loop.time() - started_s > MAX_SILENCE_S:
+        failover.report_unserved(node, started_s)
+    else:  # A quick refusal does no harm, because the request has time for the other nodes.
+        node.on_served()
+    return response
 
 
 class NodeRotation(Generic[N]):
@@ -119,7 +146,9 @@ class NodeRotation(Generic[N]):
         nodes = [node for node in failover.nodes if node not in self._tried]
         nodes.sort(key=lambda node: (node is not failover.current, -node.health))
         for count, node in enumerate(nodes, 1):
-            if not node.is_responsive and node in failover.nodes:
+            # The search probes a reported node after the others. Otherwise, a nearby one would never be left.
+            is_reported = node is failover.current and node.health is Health.FAILED and not node.is_confirmed
+            if not node.is_responsive and not is_reported and node in failover.nodes:
                 probe = failover.probe(node)
                 if node.health is not Health.FAILED and node.ticks_since_probe < REQUEST_PROBE_TICKS:
                     await asyncio.wait([probe], timeout=min(STAGGER_S, deadline_s - loop.time()))
