@@ -159,7 +159,7 @@ class OutageFaults:
             case "hung-disks":
                 self._hang_disk(node)
             case "slow-restart":
-                self._delay(node, peers, random.uniform(0.3, 1.0))
+                self._delay(node, peers, random.uniform(0.6, 1.0))
                 restart = world.crash(node, power_loss=True)
                 world.simulation.after(RESTART_AFTER_S, restart)
                 self._undos.append(restart)

@@ -19,6 +19,8 @@ from quorate.lab.simulation.harness.probe import SHORT_DEADLINE_S, Probe
 
 KeyClient: TypeAlias = AsyncClient | ZooKeeperKVClient | ConsulKVClient
 
+VALUE_BYTES: Final = 8_000
+"""With writes of this size, a node that has been down for a few seconds needs a snapshot."""
 HOLDERS_PER_PROBE: Final = 6
 HOLDER_POLL_INTERVAL_S: Final = 1.0
 SECOND_STEP_S: Final = 2.0
@@ -63,7 +65,7 @@ async def _use_keys(probe: Probe, connect: Callable[[], KeyClient]) -> None:
         await asyncio.gather(
             probe.repeat("reads", lambda: reader.get(key)),
             probe.repeat("short reads", lambda: short_reader.get(key), deadline_s=SHORT_DEADLINE_S),
-            probe.repeat("writes", lambda: writer.put(key, next(values))),
+            probe.repeat("writes", lambda: writer.put(f"{key}-large", next(values).ljust(VALUE_BYTES))),
             probe.repeat("new clients", read_with_new_client, extra_s=SECOND_STEP_S),
             _watch(probe, watcher, writer),
         )
