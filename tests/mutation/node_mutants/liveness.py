@@ -6,20 +6,26 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_CORE_SERVES: Final = "tests/simulation/runner/test_liveness.py::test_the_core_serves"
+_TESTS: Final = "tests/simulation/runner/test_liveness.py"
 
 MUTANTS: Final = (
     Mutant(
         "silence_never_fails_a_node",
         "A healthy core serves its clients: they stay with a node that sends nothing",
         (Change("quorate.net.failover", "else node.silent_ticks + 1", "else 1"),),
-        check=f"{_CORE_SERVES}[consul-silent-nodes-3-1-1]",
+        check=f"{_TESTS}::test_the_core_serves[etcd-silent-zone-5-1-80]",
     ),
     Mutant(
         "catching_up_not_reported",
         "A ready node has caught up: no condition reports a replica that has not",
         (Change("quorate.node.monitoring.conditions", "if not group.has_applied_read_index:", "if False:"),),
-        check=f"{_CORE_SERVES}[etcd-slow-restart-3-1-1]",
+        check=f"{_TESTS}::test_a_restarted_node_is_ready_only_after_catching_up",
+    ),
+    Mutant(
+        "distant_follower_never_reads",
+        "A follower with a leader serves reads: they expire before a slow link delivers the read index",
+        (Change("quorate.consensus.common.base_follower", " + self.forwarded_reads.extension_ms", ""),),
+        check="tests/unit/client/test_failover.py::test_follower_far_from_the_quorum_serves_linearizable_reads",
     ),
     Mutant(
         "znode_watch_ends_with_its_connection",

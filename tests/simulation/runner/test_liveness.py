@@ -86,7 +86,6 @@ def test_a_client_that_stays_with_a_silent_node_is_reported() -> None:
     ("service", "kind", "nodes", "shards", "round_trip_ms"),
     [
         ("etcd", "silent-zone", 5, 1, 80),
-        ("etcd", "slow-restart", 3, 1, 1),
         ("zookeeper", "one-way-partition", 3, 1, 1),
         ("consul", "silent-nodes", 3, 1, 1),
         ("objects", "broken-link", 3, 3, 1),
@@ -100,3 +99,11 @@ def test_the_core_serves(service: str, kind: OutageKind, nodes: int, shards: int
     assert result.violation is None
     assert result.coverage[f"{kind} outages"] == 1
     assert result.longest_stall
+
+
+@pytest.mark.integration
+def test_a_restarted_node_is_ready_only_after_catching_up() -> None:
+    """In about half of the restarts, the node knows its leader well before it has the data."""
+    result = run(msgspec.structs.replace(QUIET, nodes=5, outages=(Outage("slow-restart", 14, "follower"),)))
+    assert result.violation is None
+    assert result.coverage["catch-ups checked"]

@@ -280,6 +280,18 @@ def test_znode_watch_survives_a_failover_between_an_event_and_its_read() -> None
     world.run(scenario())
 
 
+def test_follower_far_from_the_quorum_serves_linearizable_reads() -> None:
+    world = World()
+    for host in world.hosts[1:]:
+        for link in ((world.hosts[0], host), (host, world.hosts[0])):
+            world.simulation.network.link(*link).delay_s = (0.2, 0.2)
+
+    async def scenario() -> None:
+        assert await world.client(world.addresses[:1], timeout=3).get("a") is None
+
+    world.run(scenario())
+
+
 def test_paused_client_stays_on_its_node(caplog: pytest.LogCaptureFixture) -> None:
     world = World(round_trip_s=0.08)
 

@@ -96,7 +96,8 @@ class BaseFollower(Generic[StateT]):
         if leader is None:
             state.effects.reads_failed.append(read_id)
             return
-        self.forwarded_reads.add(read_id, state.now_ms + state.timing.election_timeout_ms)
+        timeout_ms = state.timing.election_timeout_ms + self.forwarded_reads.extension_ms
+        self.forwarded_reads.add(read_id, state.now_ms + timeout_ms)
         self._send_read_index_request(leader, read_id)
 
     @abstractmethod
@@ -104,7 +105,10 @@ class BaseFollower(Generic[StateT]):
 
     def receive_read_index_response(self, read_nonce: int, read_id: int, index: int) -> None:
         """Complete a forwarded read. An index of -1 means that the leader could not confirm it."""
-        if read_nonce != self.read_nonce or not self.forwarded_reads.pop(read_id):
+        if read_nonce != self.read_nonce:
+            return
+        self.forwarded_reads.record_response(read_id, self.state.now_ms)
+        if not self.forwarded_reads.pop(read_id):
             return
         if index < 0:
             self.state.effects.reads_failed.append(read_id)

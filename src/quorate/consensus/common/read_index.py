@@ -14,8 +14,11 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Final
 
 from quorate.consensus.api.replica import NodeId
+
+MAX_READ_EXTENSION_MS: Final = 5_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +92,11 @@ class HeartbeatRounds:
 
 
 class ForwardedReads:
-    """Tracks the read index requests that a follower has forwarded to its leader, until they complete or expire."""
+    """Tracks the read index requests that a follower has forwarded to its leader, until they complete or expire.
+
+    A request expires after an election timeout, which reflects the round trips of the fastest quorum. A more distant
+    follower would never get a response in time, so a late response extends its timeout. A lost one does not.
+    """
 
     def __init__(self) -> None:
         self._expiry_ms: dict[int, int] = {}
@@ -98,6 +105,10 @@ class ForwardedReads:
         """
         self.next_expiry_ms: int | None = None
         """No read expires before this time. It can be too early, because responses do not update it."""
+        self.extension_ms = 0
+        """The time to add to the election timeout. It decays by a millisecond with each response."""
+        self._overdue: tuple[int, int] | None = None
+        """The ID and the expiry time of one read whose response may still arrive."""
 
     def add(self, read_id: int, expiry_ms: int) -> None:
         self._expiry_ms[read_id] = expiry_ms
@@ -108,6 +119,15 @@ class ForwardedReads:
         """Remove a read after its response arrived, and return whether it was still pending."""
         return self._expiry_ms.pop(read_id, None) is not None
 
+    def record_response(self, read_id: int, now_ms: int) -> None:
+        """Adapt `extension_ms` to the arrival time of a response."""
+        overdue = self._overdue
+        if overdue is not None and overdue[0] == read_id:
+            self.extension_ms = min(self.extension_ms + 2 * (now_ms - overdue[1]), MAX_READ_EXTENSION_MS)
+            self._overdue = None
+        elif self.extension_ms:
+            self.extension_ms -= 1
+
     def pop_expired(self, now_ms: int) -> list[int]:
         """Remove the reads that have expired by `now_ms`, and return their IDs."""
         expired: list[int] = []
@@ -117,6 +137,8 @@ class ForwardedReads:
                 self.next_expiry_ms = expiry_ms
                 break
             expired.append(read_id)
+            if self._overdue is None or now_ms - self._overdue[1] > MAX_READ_EXTENSION_MS:
+                self._overdue = read_id, expiry_ms
         for read_id in expired:
             del self._expiry_ms[read_id]
         return expired
