@@ -85,7 +85,8 @@ MUTANTS: Final = (
         (
             Change(
                 _BASE_FOLLOWER,
-                """self.forwarded_reads.add(read_id, state.now_ms + state.timing.election_timeout_ms)
+                """timeout_ms = state.timing.election_timeout_ms + self.forwarded_reads.extension_ms
+        self.forwarded_reads.add(read_id, state.now_ms + timeout_ms)
         self._send_read_index_request(leader, read_id)
 """,
                 "state.effects.reads_confirmed.append(ReadIndexConfirmed(read_id, state.commit_index))\n",
@@ -99,8 +100,8 @@ MUTANTS: Final = (
         (
             Change(
                 _BASE_FOLLOWER,
-                "if read_nonce != self.read_nonce or not self.forwarded_reads.pop(read_id):",
-                "if not self.forwarded_reads.pop(read_id):",
+                "if read_nonce != self.read_nonce:",
+                "if False:",
             ),
         ),
         service="etcd",  # most etcd reads use a read index,

@@ -16,12 +16,6 @@ MUTANTS: Final = (
         check=f"{_TESTS}::test_the_core_serves[etcd-silent-zone-5-1-80]",
     ),
     Mutant(
-        "catching_up_not_reported",
-        "A ready node has caught up: no condition reports a replica that has not",
-        (Change("quorate.node.monitoring.conditions", "if not group.has_applied_read_index:", "if False:"),),
-        check=f"{_TESTS}::test_a_restarted_node_is_ready_only_after_catching_up",
-    ),
-    Mutant(
         "distant_follower_never_reads",
         "A follower with a leader serves reads: they expire before a slow link delivers the read index",
         (Change("quorate.consensus.common.base_follower", " + self.forwarded_reads.extension_ms", ""),),

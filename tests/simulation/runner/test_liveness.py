@@ -102,8 +102,10 @@ def test_the_core_serves(service: str, kind: OutageKind, nodes: int, shards: int
 
 
 @pytest.mark.integration
-def test_a_restarted_node_is_ready_only_after_catching_up() -> None:
-    """In about half of the restarts, the node knows its leader well before it has the data."""
-    result = run(msgspec.structs.replace(QUIET, nodes=5, outages=(Outage("slow-restart", 14, "follower"),)))
-    assert result.violation is None
-    assert result.coverage["catch-ups checked"]
+def test_a_node_that_is_ready_before_catching_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = msgspec.structs.replace(QUIET, outages=(Outage("slow-restart", 14, "follower"),))
+    result = run(plan)
+    assert result.violation is None and result.coverage["catch-ups checked"]
+    monkeypatch.setattr("quorate.lab.simulation.liveness.readiness.readyz", lambda status: (True, {"reasons": []}))
+    violation = run(plan).violation
+    assert violation is not None and violation.check == "readiness"
