@@ -14,7 +14,7 @@ MUTANTS: Final = (
     Mutant(
         "leader_keeps_broken_link",
         "Availability: a leader stays on a node that does not reach all members",
-        (Change(_PLACEMENT, "        if better:", "        if False:"),),
+        (Change(_PLACEMENT, "        if better and not self._is_flapping(now_ms):", "        if False:"),),
         check=f"{_TESTS}::test_connectivity_outranks_the_preferred_zone",
     ),
     Mutant(
