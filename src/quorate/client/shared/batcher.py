@@ -101,6 +101,7 @@ class Batcher(Generic[Q, R]):
         while self._pending and failover.current and failover.current.problem and not failover.is_closed:
             future, (_, deadline_s) = next(iter(self._pending.items()))
             failover.start_search()
-            if not await failover.wait_for_change(deadline_s) and self._pending.pop(future, None):
+            if not await failover.wait_for_change(deadline_s) and future in self._pending:
+                del self._pending[future]
                 timeout_s = self._context.settings.timeout_s
                 future.set_exception(Unavailable(f"not served within {timeout_s:g} s; {failover.describe()}"))
