@@ -348,6 +348,21 @@ def test_node_that_passes_probes_but_serves_nothing_is_left() -> None:
     world.run(scenario())
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("zookeeper", [False, True])
+def test_client_with_short_deadlines_leaves_a_slow_node(zookeeper: bool) -> None:
+    world = World(zookeeper=zookeeper)
+
+    async def scenario() -> None:
+        async with zookeeper_client(world.addresses) if zookeeper else world.client() as client:
+            await client.put("a", 1)
+            world.simulation.network.link(world.hosts[0], CLIENT).delay_s = (0.3, 0.3)
+            async with asyncio.timeout(6):
+                await repeat_until_success(lambda: asyncio.wait_for(client.get("a"), 0.2))
+
+    world.run(scenario())
+
+
 def test_isolated_node_behind_load_balancer_is_left() -> None:
     world, proxy = World(), Proxy()
 

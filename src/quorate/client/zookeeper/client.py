@@ -471,7 +471,9 @@ class ZooKeeperClient:
 
     async def _call(self, op: Op, record: bytes, operation: str, on_done: Callable[[int], None] | None = None) -> bytes:
         """Send a request and return the body of its reply. `on_done(code)` runs before any later event is delivered."""
-        future: asyncio.Future[tuple[int, int, int, bytes]] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[tuple[int, int, int, bytes]] = loop.create_future()
+        server, started_s = self.failover.current, loop.time()
 
         def on_reply(code: int, zxid: int, body: bytes) -> None:
             self.messages_received += 1
@@ -485,8 +487,15 @@ class ZooKeeperClient:
                 future.set_exception(error)
 
         self._send(PendingRequest(op, record, on_reply, on_loss))
-        # The caller resumes without another task running first, so concurrent calls cannot overwrite these fields.
-        code, self.reply_zxid, self.reply_sequence, body = await future
+        try:
+            # The caller resumes without another task running first, so concurrent calls cannot overwrite these fields.
+            code, self.reply_zxid, self.reply_sequence, body = await future
+        except asyncio.CancelledError:
+            if server is not None:
+                self.failover.report_unserved(server, started_s)
+            raise
+        if server is not None:
+            server.on_served()
         if code:
             raise error_for(code, operation)
         return body

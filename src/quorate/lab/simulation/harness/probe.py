@@ -65,7 +65,7 @@ class Probe:
         self.must_keep_sessions = True
         """Whether losing a session or a lock is a violation. It is not if a stall may outlast a lease."""
         self.uses_deadlines = True
-        """False while nodes are slow. A client stays with a node that responds, even if that takes a second."""
+        """False while a slow node leads. It keeps that role, so no other node can respond within a short deadline."""
         self._pause_s = pause_s
         self._woken: asyncio.Future[None] = machine.loop.create_future()
 

@@ -133,7 +133,6 @@ class LivenessPhase:
         limit_s = MAX_STALL_S + MAX_STALL_ROUND_TRIPS * self._plan.round_trip_ms / 1000 + extra_s
         for probe in self._probes:
             probe.must_keep_sessions = not extra_s
-            probe.uses_deadlines = outage.kind not in SLOW_KINDS
         core_undos = faults.disturb_core() if outage.core_faults_s else []
         self._run_for(outage.core_faults_s)
         faults.start()
@@ -147,6 +146,8 @@ class LivenessPhase:
             self._step()
             self._check_stalls(faults, limit_s)
             leaders.poll(faults)
+            for probe in self._probes:
+                probe.uses_deadlines = outage.kind not in SLOW_KINDS or leaders.are_among(faults.core)
         if outage.kind in ISOLATING_KINDS and outage.for_s >= READINESS_DELAY_S:
             self._check_readiness(faults)
         faults.end()
@@ -231,6 +232,10 @@ class _LeaderChanges:
         self._world = world
         self._leaders = {group: world.cluster.leader(group) for group in (CLUSTER_GROUP, *world.service_groups())}
         self._counts = Counter[int]()
+
+    def are_among(self, nodes: Sequence[int]) -> bool:
+        """Return whether the latest leader of every service group is one of these nodes."""
+        return all(leader in nodes for group, leader in self._leaders.items() if group != CLUSTER_GROUP)
 
     def poll(self, faults: OutageFaults) -> None:
         cluster = self._world.cluster
