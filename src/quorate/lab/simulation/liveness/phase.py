@@ -142,7 +142,9 @@ class LivenessPhase:
         world.record_trace("fault", f"{faults}; the healthy core is {faults.core}")
         self._changed_at_s = self._simulation.now_s
         leaders = _LeaderChanges(world)
-        while self._simulation.now_s < self._changed_at_s + outage.for_s:
+        end_s = self._changed_at_s + outage.for_s
+        # A stall can start late, or have a limit beyond the end. The repair must not rescue such a call.
+        while self._simulation.now_s < end_s or self._has_call_waiting_since(end_s - MAX_STALL_S):
             self._step()
             self._check_stalls(faults, limit_s)
             leaders.poll(faults)
@@ -153,6 +155,10 @@ class LivenessPhase:
         faults.end()
         world.record_trace("fault", f"{outage.kind} ends")
         self._changed_at_s = self._simulation.now_s
+
+    def _has_call_waiting_since(self, time_s: float) -> bool:
+        calls = (call for probe in self._probes for call in probe.calls)
+        return any(call.waiting_since_s is not None and call.waiting_since_s <= time_s for call in calls)
 
     def _check_stalls(self, faults: OutageFaults, limit_s: float) -> None:
         for probe in self._probes:
