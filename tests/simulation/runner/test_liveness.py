@@ -69,14 +69,15 @@ def test_shrinking_keeps_only_the_outage_that_stalls() -> None:
 def test_a_client_that_stays_with_a_silent_node_is_reported() -> None:
     async def read_from(probe: Probe, server: str) -> None:
         async with AsyncClient(server, random=probe.random) as client:
-            await probe.repeat("reads", lambda: client.get("key"))
+            await probe.repeat("reads", lambda: client.get("key"), extra_s=5)
 
     async def read_from_each(probe: Probe) -> None:
         await asyncio.gather(*(read_from(probe, server) for server in probe.next_servers()))
 
     scenario = Scenario(lambda world: asyncio.sleep(0), probe=read_from_each)
     service = replace(SERVICES["etcd"], create_scenario=lambda workload: scenario)
-    result = run(msgspec.structs.replace(QUIET, outages=(Outage("silent-nodes", 25),)), service=service)
+    # The outage is shorter than the allowed stall, so the phase has to prolong it.
+    result = run(msgspec.structs.replace(QUIET, outages=(Outage("silent-nodes", 7),)), service=service)
     assert result.violation is not None and result.violation.check == "stall"
     assert "reads of etcd-" in result.longest_stall
 
