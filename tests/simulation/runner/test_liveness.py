@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from quorate.client.async_client import AsyncClient
 from quorate.lab.simulation.harness.probe import Probe
 from quorate.lab.simulation.harness.workload import Scenario
 from quorate.lab.simulation.liveness.outages import LONG_OUTAGE_PERIOD, OUTAGE_KINDS, generate_outages
+from quorate.lab.simulation.liveness.readiness import CatchUpChecker
 from quorate.lab.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize
 from quorate.lab.simulation.runner.report import command_for_seed, totals_to_json
 from quorate.lab.simulation.runner.run import run
@@ -110,3 +112,14 @@ def test_a_node_that_is_ready_before_catching_up_is_reported(monkeypatch: pytest
     monkeypatch.setattr("quorate.lab.simulation.liveness.readiness.readyz", lambda status: (True, {"reasons": []}))
     violation = run(plan).violation
     assert violation is not None and violation.check == "readiness"
+
+
+def test_a_replica_that_has_returned_as_a_learner_need_not_have_caught_up() -> None:
+    world = Mock()
+    group = world.cluster.group.return_value
+    group.applied_index, group.replica.configuration().voters = 0, (0, 1, 2)
+    group.describe().role = "learner"
+    CatchUpChecker(world)._check(node=1, group_id=100, index=5)
+    group.describe().role = "follower"
+    with pytest.raises(Violation, match="ready at index 0"):
+        CatchUpChecker(world)._check(node=1, group_id=100, index=5)

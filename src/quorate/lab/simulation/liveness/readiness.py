@@ -42,7 +42,8 @@ class CatchUpChecker:
 
     def _check(self, node: int, group_id: int, index: int) -> None:
         group = self._world.cluster.group(node, group_id)
-        if group is not None and node in group.replica.configuration().voters and group.applied_index < index:
+        # A replica that has returned to its node is a learner, although its initial configuration names that node.
+        if group is not None and group.describe().role != "learner" and group.applied_index < index:
             text = (
                 f"node {node} reports ready at index {group.applied_index} of group {group_id}, "
                 f"but index {index} was applied before it started"
