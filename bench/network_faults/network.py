@@ -112,6 +112,11 @@ class Network:
         for source, target in itertools.product(self.hosts, repeat=2):
             self._delays_s[source.index][target.index] = 0.0 if source.zone == target.zone else self._delay_s
 
+    def remove_delays(self, host: Host) -> None:
+        """Put a host next to all others, until `heal` is called."""
+        for other in self.hosts:
+            self._delays_s[host.index][other.index] = self._delays_s[other.index][host.index] = 0.0
+
     def drop(self, sources: Iterable[Host], targets: Iterable[Host]) -> None:
         """Drop all packets in one direction."""
         for source, target in itertools.product(sources, targets):

@@ -193,8 +193,9 @@ async def measure_stalls(system: System, fault: str) -> dict[str, Stall]:
     await asyncio.to_thread(system.recover)
     async with contextlib.AsyncExitStack() as stack:
         clients = Clients(system, stack)
+        system.network.remove_delays(system.client)  # Otherwise, a nearby node would win every client.
         await clients.start()
-        await asyncio.to_thread(system.recover)  # The leader may have moved meanwhile.
+        await asyncio.to_thread(system.recover)  # Restores the delays and the leader.
         if not await clients.wait_until_served(START_TIMEOUT_S):
             raise BenchmarkError(f"{system.name}: a client is not served although there is no fault")
         for caller in clients:
