@@ -59,7 +59,7 @@ def test_watch_survives_a_reshard_a_crash_and_new_code(make_cluster: MakeCluster
             assert watcher.wait(READY_TIMEOUT_S) == 0
         finally:
             watcher.kill()
-    *seen, last = output.read_text().splitlines()
+    *seen, last = (line for line in output.read_text().splitlines() if not line.startswith("failing over from"))
     assert last == "interrupted"
     assert seen == sorted({*seen}, key=int)
     assert not any("Traceback" in node.log_text() for node in cluster.nodes)
