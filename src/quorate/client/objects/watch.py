@@ -139,6 +139,11 @@ class EventReceiver:
         return problem if response.status == 200 else parse_problem(response)
 
 
+def _close_if_alive(reference: weakref.ref[EventReceiver]) -> None:
+    if (receiver := reference()) is not None:
+        receiver.close()
+
+
 class AsyncObjectWatch(Generic[T]):
     """An asynchronous iterator over the states of one object. `AsyncObjects.watch` creates it.
 
@@ -150,7 +155,9 @@ class AsyncObjectWatch(Generic[T]):
         self._receiver = receiver
         self._decode = decode
         self._revision: int | None = None
-        weakref.finalize(self, receiver.close).atexit = False  # An exit handler may still use the watch.
+        # The traceback of the receiver's error refers to this watch, so a strong reference would keep both forever.
+        finalizer = weakref.finalize(self, _close_if_alive, weakref.ref(receiver))
+        finalizer.atexit = False  # An exit handler may still use the watch.
 
     def __aiter__(self) -> Self:
         return self
