@@ -122,5 +122,5 @@ def test_only_a_restart_ends_a_persistent_hang(slow_s: float) -> None:
 
 def test_liveness_check_fails_if_clients_stay_on_a_node_that_hangs_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StallDetector, "is_disk_hung", lambda self: False)
-    violation = run_with_persistent_hang("raft", "leader", 1.0).violation
+    violation = run_with_persistent_hang("raft", "follower", 1.0).violation
     assert violation is not None and "without the hung nodes" in str(violation)

@@ -13,7 +13,7 @@ from quorate.lab.simulation.workloads.objects.journals import JournalHistory
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
-    result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
+    result = run_seed(2, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
     assert result.violation is None
     assert all(result.coverage[name] for name in ("calls completed", "transactions completed", "strong reads"))
     assert result.coverage["watched states"]

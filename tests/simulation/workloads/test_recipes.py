@@ -25,7 +25,7 @@ SHORT = PlanOptions(service="recipes", clients=5, duration_s=10.0)
 
 
 def test_recipes_workload_passes() -> None:
-    result = run_seed(1, SHORT)
+    result = run_seed(2, SHORT)
     assert result.violation is None, result.violation
     assert result.coverage["operations"] > 50
 

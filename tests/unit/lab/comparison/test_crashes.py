@@ -49,11 +49,17 @@ def test_narrow_timeouts_cause_more_failed_elections_across_continents() -> None
     assert narrow_timeouts.worst_s < MAX_FAILOVER_S
 
 
-def test_endless_split_votes_are_reported_as_the_maximum_failover_time() -> None:
-    """Two servers always campaign together, and each votes for itself.
+def test_raft_avoids_split_votes_on_slow_links() -> None:
+    result = run_crash_benchmark("raft", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 1, "continents", seed="1")
+    assert result.failed_elections == (0,)
+
+
+def test_endless_split_votes_are_reported_as_the_maximum_failover_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the tie-break, two servers always campaign together, and each votes for itself.
 
     The reason is that their latency exceeds the difference in their timeouts.
     """
+    monkeypatch.setattr("quorate.consensus.raft.replica.RaftReplica._break_tie", lambda self, rival: None)
     result = run_crash_benchmark("raft", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 1, "continents", seed="1")
     assert result.without_leader_s == (MAX_FAILOVER_S,)
     assert result.failed_elections[0] > 10
