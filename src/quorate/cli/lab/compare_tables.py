@@ -227,7 +227,7 @@ def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) 
         "The mean (lost) and maximum (most) number of campaigns that did not win, counted once for each node and "
         "term (Raft), ballot (Paxos) or epoch (ZAB). The first two columns use normal election timeouts. The others "
         "(alike) use timeouts within 1% of each other, so that all nodes campaign at the same time, and also show "
-        "the seconds without a leader and the messages sent.",
+        "the seconds without a leader and the messages sent. On slow links, Raft's pre-votes break such ties.",
         (
             *("network", "protocol", "lost", "most", "alike: lost", "most"),
             *("seconds: median", "worst", "messages"),

@@ -54,15 +54,10 @@ def test_raft_avoids_split_votes_on_slow_links() -> None:
     assert result.failed_elections == (0,)
 
 
-def test_endless_split_votes_are_reported_as_the_maximum_failover_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the tie-break, two servers always campaign together, and each votes for itself.
-
-    The reason is that their latency exceeds the difference in their timeouts.
-    """
-    monkeypatch.setattr("quorate.consensus.raft.replica.RaftReplica._break_tie", lambda self, rival: None)
+def test_long_election_is_reported_as_the_maximum_failover_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.lab.comparison.crashes.MAX_FAILOVER_S", 0.5)
     result = run_crash_benchmark("raft", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 1, "continents", seed="1")
-    assert result.without_leader_s == (MAX_FAILOVER_S,)
-    assert result.failed_elections[0] > 10
+    assert result.without_leader_s == (0.5,)
 
 
 @pytest.mark.soak

@@ -378,26 +378,26 @@ def test_node_of_an_earlier_recovery_can_be_declared_lost_while_it_is_resynced()
     assert plan.command is not None and plan.command.incarnations.keys() == {learner, dead}
 
 
-def shrink_to_lost_nodes() -> tuple[Cluster, list[int]]:
-    """Return a cluster whose only shard is moving from five nodes to three, two of which have just been killed."""
+def start_shrinking() -> tuple[Cluster, list[int]]:
+    """Return a cluster whose only shard is moving from five nodes to three, and two of those three."""
     cluster = Cluster(node_count=5)
     cluster.start_reshard(1, 3)
     lost = [node for node in nodes_of(cluster, 0) if node != cluster.leader][:2]
-    kill(cluster, lost)
     return cluster, lost
 
 
 def test_shard_is_recovered_if_most_of_the_replicas_that_stay_are_lost_during_a_move() -> None:
-    cluster, lost = shrink_to_lost_nodes()
+    cluster, lost = start_shrinking()
+    kill(cluster, lost)
     cluster.sleep(3)
     assert recover(cluster, lost).shards == (0,)
 
 
 def test_fence_does_not_reduce_a_moving_shard_to_one_replica() -> None:
-    cluster, lost = shrink_to_lost_nodes()
+    cluster, lost = start_shrinking()
     store = ClusterStore.deserialize(store_of(cluster).serialize())
     assert store.execute(FenceNodes({node: store.members[node].incarnation for node in lost}, BUMP)).problem is None
-    assert {*replica_sets(store)[0].nodes} == {*cluster.routers()}
+    assert {*replica_sets(store)[0].nodes} == {*cluster.routers()} - {*lost}
 
 
 def test_full_disk_of_another_shard_does_not_block_the_recovery() -> None:
