@@ -111,7 +111,7 @@ def zookeeper_commands(version: int) -> list[bytes]:
         zookeeper.create_session(0x1000, 4000, password, 1),
         zookeeper.create_session(0x2000, 5000, password, 2),
         zookeeper.create_session(0x3000, 6000, password, 2),
-        zookeeper.attach(0x2000, password, 7000, 0),
+        zookeeper.attach(0x2000, 2, password, 7000, 0),
         write(Op.CREATE, Create(b"/a", b"1").encode()),
         write(Op.CREATE2, Create(b"/a/sequential-", None, flags=2).encode()),
         write(Op.CREATE, Create(b"/a/ephemeral", b"2", flags=1).encode()),

@@ -16,10 +16,13 @@ _SHARD_CLIENT: Final = "quorate.services.objects.routing.shard_client"
 _STORE: Final = "quorate.services.objects.store.store"
 _TWO_PHASE: Final = "quorate.services.objects.store.two_phase"
 _ZAB: Final = "quorate.consensus.zab.replica"
+_ZOOKEEPER_SESSIONS: Final = "quorate.services.zookeeper.server.session_manager"
+_ZOOKEEPER_STORE: Final = "quorate.services.zookeeper.store.store"
 
 _CONSENSUS_TESTS: Final = "tests/unit/consensus/test_late_messages.py"
 _EXPIRY_TESTS: Final = "tests/unit/services/common/test_expiry.py"
 _ROUTING_TESTS: Final = "tests/unit/services/objects/routing/test_late_responses.py"
+_SESSION_TESTS: Final = "tests/unit/services/zookeeper/server/test_sessions.py"
 _STORE_TESTS: Final = "tests/unit/services/objects/test_late_commands.py"
 
 MUTANTS: Final = (
@@ -172,5 +175,17 @@ MUTANTS: Final = (
             ),
         ),
         check=f"{_STORE_TESTS}::test_commands_of_finished_moves_change_nothing",
+    ),
+    Mutant(
+        "late_attach_takes_session",
+        "A session stays on its newest connection: the attach of an abandoned connection applies later",
+        (Change(_ZOOKEEPER_STORE, "return error_result(ErrorCode.SESSION_MOVED, zxid)", "pass"),),
+        check=f"{_SESSION_TESTS}::test_delayed_attach_does_not_take_the_session_from_a_later_connection",
+    ),
+    Mutant(
+        "outdated_attach_not_repeated",
+        "A session stays on its newest connection: the attach of an abandoned connection makes the next one fail",
+        (Change(_ZOOKEEPER_SESSIONS, "if error == ErrorCode.SESSION_MOVED:", "if False:"),),
+        check=f"{_SESSION_TESTS}::test_attach_is_repeated_if_the_node_had_an_outdated_epoch",
     ),
 )

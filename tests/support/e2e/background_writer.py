@@ -64,6 +64,10 @@ class Writer:
         for _ in range(self._window_size):
             assert self._window.acquire(timeout=READY_TIMEOUT_S), "a write neither completed nor failed"
         self._window.release(self._window_size)
+        self.raise_failure()
+
+    def raise_failure(self) -> None:
+        """Raise the unexpected error that has stopped this writer, if there is one."""
         if self._failure is not None:
             raise self._failure
 
@@ -188,7 +192,10 @@ def check_nothing_is_lost(cluster: Cluster, writers: Sequence[Writer]) -> None:
 def wait_for_writes(writers: Sequence[Writer], more: int = 50) -> None:
     """Wait until each writer has `more` additional acknowledged writes, which shows that the cluster is available."""
     targets = [writer.acknowledged() + more for writer in writers]
-    eventually(
-        lambda: all(writer.acknowledged() >= count for writer, count in zip(writers, targets, strict=True)),
-        f"each client has had {more} more writes acknowledged",
-    )
+
+    def check() -> bool:
+        for writer in writers:
+            writer.raise_failure()
+        return all(writer.acknowledged() >= count for writer, count in zip(writers, targets, strict=True))
+
+    eventually(check, f"each client has had {more} more writes acknowledged")

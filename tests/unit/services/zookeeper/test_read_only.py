@@ -237,6 +237,31 @@ async def check_read(node: int, path: bytes, *, is_read_only: bool = True) -> No
 
 @pytest.mark.integration
 @each_protocol
+def test_session_stays_on_another_node_when_the_node_that_refused_it_finds_the_leader(protocol: str) -> None:
+    cluster = ZooKeeperCluster(protocol=protocol)
+    leader = cluster.start_all()
+    isolated, other = (node for node in range(3) if node != leader)
+    first = cluster.run(RawClient.open(endpoint_of(isolated)))
+
+    async def resume() -> RawClient:
+        refused = await RawClient.dial(endpoint_of(isolated))
+        refused.send_frame(ConnectRequest(0, 10_000, first.session, first.password).encode())
+        assert await refused.is_closed(2)
+        return await RawClient.open(endpoint_of(other), 10_000, first.session, first.password)
+
+    for peer in (leader, other):
+        cluster.partition(isolated, peer)
+    cluster.pass_time(2)  # The node has forgotten its leader, and is about to enter read-only mode.
+    current = cluster.run(resume())
+    for peer in (leader, other):
+        cluster.heal(isolated, peer)
+    cluster.pass_time(4)
+    assert cluster.run(current.call(1, Op.CREATE, Create(b"/a", b"").encode()))[0] == 0
+    cluster.close()
+
+
+@pytest.mark.integration
+@each_protocol
 def test_learner_that_still_reaches_the_former_leader_serves_reads_until_the_quorum_returns(protocol: str) -> None:
     cluster = ZooKeeperCluster(spares=1, protocol=protocol)
     cluster.start_all()

@@ -197,9 +197,10 @@ class SessionManager:
             password = self._group.random.randrange(0, 1 << 8 * PASSWORD_BYTES).to_bytes(PASSWORD_BYTES, "big")
             command = commands.create_session(session, timeout_ms, password, node)
         else:
-            command = commands.attach(session, password, timeout_ms, node)
+            record = self._store.sessions.get(session)
+            command = commands.attach(session, 0 if record is None else record.epoch, password, timeout_ms, node)
         self._context.commands.append(command)
-        self._context.waiters.append(PendingConnect(connection, session, password, request.has_read_only_flag))
+        self._context.waiters.append(PendingConnect(connection, request, session, password))
         self._scheduler.wake()
 
     def _make_room(self, connection: Connection) -> bool:
@@ -219,6 +220,10 @@ class SessionManager:
             if not error and not self._store.tree.ephemerals.get(pending.session):
                 self._session_limit.abandoned.add(pending.session, _client_of(connection))
             return
+        if error == ErrorCode.SESSION_MOVED:
+            # This node had an outdated epoch. It knows the current one now, and the client is still waiting here.
+            self._propose_session(connection, pending.request)
+            return
         self._connections.finish_handshake(connection)
         if error in (ErrorCode.SESSION_EXPIRED, ErrorCode.AUTH_FAILED):
             self._context.log_throttled(
@@ -228,7 +233,7 @@ class SessionManager:
                 pending.session,
                 ErrorCode(error).name,
             )
-            connection.reject_session(pending.has_read_only_flag)
+            connection.reject_session(pending.request.has_read_only_flag)
         elif error:
             connection.fail("session", f"requested a session, which could not be opened: error {error}")
         else:
@@ -237,7 +242,7 @@ class SessionManager:
                 self.expiry.unconfirmed_since_ms = None  # This connection was not part of the unconfirmed reports.
             self._by_session[pending.session] = connection
             self._keepalives.active[pending.session] = None
-            connection.open(pending.session, epoch, timeout_ms, pending.password, pending.has_read_only_flag)
+            connection.open(pending.session, epoch, timeout_ms, pending.password, pending.request.has_read_only_flag)
 
     # --- session events and expiry ----------------------------------------------------------------
 

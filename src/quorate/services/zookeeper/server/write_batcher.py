@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from quorate.net.wire.zookeeper.protocol import Op
+from quorate.net.wire.zookeeper.protocol import ConnectRequest, Op
 from quorate.services.api import Cost, Flows
 from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
@@ -23,11 +23,11 @@ BYTES_PER_OPERATION: Final = 32
 class PendingConnect:
     """A ZooKeeper connect request that is waiting for the command that creates or attaches its session."""
 
-    def __init__(self, connection: Connection, session: int, password: bytes, has_read_only_flag: bool) -> None:
+    def __init__(self, connection: Connection, request: ConnectRequest, session: int, password: bytes) -> None:
         self.connection = connection
+        self.request = request
         self.session = session
         self.password = password
-        self.has_read_only_flag = has_read_only_flag
 
 
 class PendingExpiry:

@@ -77,14 +77,15 @@ def create_session(session_id: int, timeout_ms: int, password: bytes, owner: int
     return COMMAND_HEADER.pack(session_id, 0, Op.CREATE_SESSION) + body
 
 
-def attach(session_id: int, password: bytes, timeout_ms: int, owner: int) -> bytes:
+def attach(session_id: int, epoch: int, password: bytes, timeout_ms: int, owner: int) -> bytes:
     """Encode a command that moves a session to node `owner` and sets its timeout.
 
     The zxid of the result becomes the session epoch. The command fails with SESSION_EXPIRED if the session does not
-    exist, and with AUTH_FAILED if the password is wrong.
+    exist, and with AUTH_FAILED if the password is wrong. It fails with SESSION_MOVED unless the session is still in
+    `epoch`, so that a delayed command cannot take the session from a connection that the client has opened since.
     """
     body = pack_buffer(password) + _INT.pack(timeout_ms) + _INT.pack(owner)
-    return COMMAND_HEADER.pack(session_id, 0, ATTACH) + body
+    return COMMAND_HEADER.pack(session_id, epoch, ATTACH) + body
 
 
 def close_session(session_id: int, epoch: int) -> bytes:

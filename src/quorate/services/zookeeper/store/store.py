@@ -264,7 +264,7 @@ class ZooKeeperStore:
         """
         incremental_handler = self._incremental_handlers.get(op)
         if incremental_handler is None:
-            return self._apply_unfenced(command, offset, session_id, op, zxid)
+            return self._apply_server_command(command, offset, session_id, epoch, op, zxid)
         steps, is_resumed = self._in_progress, self._in_progress is not None
         if steps is None:
             session = self.sessions.get(session_id)
@@ -367,8 +367,10 @@ class ZooKeeperStore:
 
     # --- sessions -----------------------------------------------------------------------------
 
-    def _apply_unfenced(self, command: bytes, offset: int, session_id: int, op: int, zxid: int) -> Result:
-        """Apply an operation that needs no epoch check: opening a session, or deleting a container or TTL node."""
+    def _apply_server_command(
+        self, command: bytes, offset: int, session_id: int, epoch: int, op: int, zxid: int
+    ) -> Result:
+        """Apply a command that needs no open session, such as opening one or deleting a container or TTL node."""
         reader = JuteReader(command, offset)
         try:
             if op == Op.CREATE_SESSION:
@@ -378,7 +380,7 @@ class ZooKeeperStore:
             if op == ATTACH:
                 password = reader.buffer("password")
                 timeout_ms = reader.int32("timeout")
-                return self._attach(session_id, password, timeout_ms, reader.int32("owner"), zxid)
+                return self._attach(session_id, epoch, password, timeout_ms, reader.int32("owner"), zxid)
             if op == PUBLISH_CONFIG:
                 return write_config(self.tree, reader.int64("mzxid"), reader.string("data"), zxid, self.time_ms)
             if op == Op.DELETE_CONTAINER:
@@ -398,12 +400,16 @@ class ZooKeeperStore:
         self.sessions[session_id] = Session(session_id, timeout_ms, password, owner, zxid)
         return (0, zxid, pack_session_reply(timeout_ms, zxid), (session_event(SESSION_OPENED, session_id),))
 
-    def _attach(self, session_id: int, password: bytes | None, timeout_ms: int, owner: int, zxid: int) -> Result:
+    def _attach(
+        self, session_id: int, epoch: int, password: bytes | None, timeout_ms: int, owner: int, zxid: int
+    ) -> Result:
         session = self.sessions.get(session_id)
         if session is None:
             return error_result(ErrorCode.SESSION_EXPIRED, zxid)
         if session.password != password:
             return error_result(ErrorCode.AUTH_FAILED, zxid)
+        if session.epoch != epoch:
+            return error_result(ErrorCode.SESSION_MOVED, zxid)
         self.sessions[session_id] = Session(session_id, timeout_ms, password, owner, zxid)
         return (0, zxid, pack_session_reply(timeout_ms, zxid), (session_event(SESSION_OPENED, session_id),))
 

@@ -91,6 +91,41 @@ def test_reconnecting_to_the_same_node_closes_the_old_connection() -> None:
     on_simulated_loop(work)
 
 
+def test_delayed_attach_does_not_take_the_session_from_a_later_connection() -> None:
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            first = await RawClient.open(cluster.endpoints[0])
+            cluster.hold()
+            abandoned = await RawClient.dial(cluster.endpoints[1])
+            abandoned.send_frame(ConnectRequest(0, 10_000, first.session, first.password).encode())
+            await asyncio.sleep(0.1)
+            abandoned.close()
+            with cluster.pending_delayed():
+                cluster.release()
+                current = await RawClient.open(cluster.endpoints[0], 10_000, first.session, first.password)
+            cluster.release()
+            await asyncio.sleep(0.1)
+            assert (await current.call(1, Op.CREATE, Create(b"/a", b"").encode()))[0] == 0
+
+    on_simulated_loop(work)
+
+
+def test_attach_is_repeated_if_the_node_had_an_outdated_epoch() -> None:
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            first = await RawClient.open(cluster.endpoints[0])
+            cluster.hold()
+            abandoned = await RawClient.dial(cluster.endpoints[0])
+            abandoned.send_frame(ConnectRequest(0, 10_000, first.session, first.password).encode())
+            await asyncio.sleep(0.1)
+            abandoned.close()
+            asyncio.get_running_loop().call_later(0.1, cluster.release)
+            current = await RawClient.open(cluster.endpoints[1], 10_000, first.session, first.password)
+            assert (await current.call(1, Op.CREATE, Create(b"/a", b"").encode()))[0] == 0
+
+    on_simulated_loop(work)
+
+
 def test_store_rejects_in_flight_writes_after_session_moves() -> None:
     async def work() -> None:
         async with Cluster(2) as cluster:

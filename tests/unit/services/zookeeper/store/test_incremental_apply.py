@@ -218,7 +218,7 @@ def test_snapshot_restore_discards_partially_applied_command() -> None:
         loader.feed(chunk)
     loader.finish()
     assert writer.store.digest() == make_writer().store.digest()
-    assert writer.apply(commands.attach(SESSION, PASSWORD, 4_000, 1))[0] == 0
+    assert writer.apply(commands.attach(SESSION, writer.epoch, PASSWORD, 4_000, 1))[0] == 0
 
 
 def test_only_one_long_write_is_in_flight_and_short_writes_overtake() -> None:

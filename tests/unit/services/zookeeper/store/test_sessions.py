@@ -35,7 +35,7 @@ def test_create_session_rejects_invalid_id_or_password(session_id: int, password
 
 def test_attach_moves_session_and_fences_former_owner() -> None:
     writer = Writer()
-    result = writer.apply(commands.attach(SESSION, PASSWORD, 9000, 3))
+    result = writer.apply(commands.attach(SESSION, writer.epoch, PASSWORD, 9000, 3))
     assert commands.read_session_reply(result[2]) == (9000, 2)
     session = writer.store.sessions[SESSION]
     assert (session.owner, session.timeout_ms, session.epoch) == (3, 9000, 2)
@@ -45,10 +45,11 @@ def test_attach_moves_session_and_fences_former_owner() -> None:
     assert writer.create(b"/a")[0] == 0
 
 
-def test_attach_with_wrong_password_or_id_changes_nothing() -> None:
+def test_attach_with_wrong_password_id_or_epoch_changes_nothing() -> None:
     writer = Writer()
-    assert writer.apply(commands.attach(SESSION, b"x" * 16, 9000, 3))[0] == AUTH_FAILED
-    assert writer.apply(commands.attach(SESSION + 1, PASSWORD, 9000, 3))[0] == SESSION_EXPIRED
+    assert writer.apply(commands.attach(SESSION, writer.epoch, b"x" * 16, 9000, 3))[0] == AUTH_FAILED
+    assert writer.apply(commands.attach(SESSION + 1, writer.epoch, PASSWORD, 9000, 3))[0] == SESSION_EXPIRED
+    assert writer.apply(commands.attach(SESSION, writer.epoch - 1, PASSWORD, 9000, 3))[0] == SESSION_MOVED
     assert writer.create(b"/a")[0] == 0
 
 
@@ -93,6 +94,6 @@ def test_ending_a_session_deletes_its_ephemerals_in_one_zxid(end: object) -> Non
 def test_attach_invalidates_expiry_for_the_previous_epoch() -> None:
     writer = Writer()
     expire = commands.expire_session(SESSION, writer.epoch)
-    writer.apply(commands.attach(SESSION, PASSWORD, 4000, 2))
+    writer.apply(commands.attach(SESSION, writer.epoch, PASSWORD, 4000, 2))
     assert writer.apply(expire)[0] == SESSION_MOVED
     assert SESSION in writer.store.sessions
