@@ -352,9 +352,9 @@ class ShardingCommands:
         self._update(labels=labels, draining=(), balanced=(), pinned=())
 
     def on_service_dropped(self) -> None:
-        """Forget everything but the labels, because the groups of all shards have been dropped."""
+        """Forget the dropped shards. The labels and the leader zone also apply to the other services."""
         state = self._cluster.sharding
-        self._cluster.sharding = ShardingState(state.version + 1, state.labels)
+        self._cluster.sharding = ShardingState(state.version + 1, state.labels, leader_zone=state.leader_zone)
 
     # --- helpers -----------------------------------------------------------------------------
 

@@ -9,16 +9,20 @@ from quorate.node.sharding.decisions import MAX_CONCURRENT_MOVES, NodeHealth
 from quorate.node.sharding.description import describe_placement
 from quorate.services.membership.commands import (
     Add,
+    CreateGroup,
     Drain,
     DropGroup,
     FinishSlotMove,
     InvalidChangeError,
     JoinDataNode,
+    NodeLabels,
     PlaceShard,
     Promote,
     Remove,
     Resync,
     SeedDirectory,
+    SetLabels,
+    SetLeaderZone,
     StartReshard,
     UpdateAddresses,
 )
@@ -71,6 +75,15 @@ def test_reshard_grows_and_shrinks_one_at_a_time() -> None:
         assert len(cluster.store.groups) == count + 1
     assert ClusterStore.deserialize(cluster.store.serialize()).sharding == cluster.store.sharding
     assert "is a shard" in cluster.apply_rejected(DropGroup(100))
+
+
+def test_leader_zone_of_the_other_services_outlasts_the_sharded_service() -> None:
+    cluster = Sharded(3, {0: (1, 2, 3), 1: (1, 2, 3)})
+    cluster.apply_ok(CreateGroup("etcd", "raft"))
+    cluster.apply_ok(SetLabels(1, incarnation_of(1), NodeLabels(zone="a")))
+    cluster.apply_ok(SetLeaderZone("a"))
+    cluster.apply_ok(DropGroup(1))
+    assert cluster.store.shard_map is None and cluster.store.sharding.leader_zone == "a"
 
 
 def test_shards_of_a_small_cluster_gain_replicas_as_it_grows() -> None:
