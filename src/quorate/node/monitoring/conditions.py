@@ -101,7 +101,7 @@ NO_SERVICE: Final = ConditionType(
 SERVICE_FAILING: Final = ConditionType(
     "service_failing",
     Severity.CRITICAL,
-    (HealthCheck.HEALTH, HealthCheck.SERVICE, HealthCheck.QUORUM),
+    (HealthCheck.READY_EVENTUAL, HealthCheck.HEALTH, HealthCheck.SERVICE, HealthCheck.QUORUM),
     "The node cannot serve an enabled service, for example because its port is in use.",
     "fix the error in the node's log, then restart it if needed",
 )

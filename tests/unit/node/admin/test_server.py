@@ -480,10 +480,12 @@ def test_node_without_a_quorum_is_ready_only_for_eventual_traffic() -> None:
     router |= {"frontend": {"code_hash": 1}, "eventual": {}}
     isolated = {"groups": [group(leader=None, role="candidate")], "routers": [router]}
     assert readyz_eventual(status(**isolated))[0] and not readyz(status(**isolated))[0]
+    assert readyz_eventual(status(**isolated, service_problems={"etcd": "its port is in use"}))[0]
     for change in (
         {"disk_full": True},
         {"state": "joining"},
         {"routers": [router | {"serving": False}]},
+        {"routers": [router | {"serving": False}], "service_problems": {"objects": "its port is in use"}},
         {"routers": [router | {"frontend": {"code_hash": 0}}]},
         {"routers": [router | {"eventual": None}]},
     ):
