@@ -52,7 +52,9 @@ MIN_HOLD_MS: Final = 3_000
 MAX_HOLD_MS: Final = 60_000
 ABDICATION_MS: Final = 60_000
 """A node that has given up a leadership, because of a fault or on request, receives none for this long."""
-_ABDICATION_TRIGGERS: Final = ("disk", "full", "loop", "code", "request")
+MAX_ABDICATION_MS: Final = 600_000
+"""That time doubles up to this limit while the fault persists, so that leases with a long TTL can still expire."""
+_FAULT_TRIGGERS: Final = ("disk", "full", "loop", "code")
 
 
 class PlacedNode(Protocol):
@@ -71,6 +73,7 @@ class _Hold:
     """A period without leadership transfers, which is twice as long each time if it is soon needed again."""
 
     min_duration_ms: int
+    max_duration_ms: int = MAX_HOLD_MS
     duration_ms: int = 0
     until_ms: int = 0
 
@@ -78,11 +81,11 @@ class _Hold:
         """Start the period, or restart it with the same duration if it is still running."""
         if now_ms >= self.until_ms:
             doubled_ms = 2 * self.duration_ms if self.is_recent(now_ms) else 0
-            self.duration_ms = min(max(doubled_ms, self.min_duration_ms), MAX_HOLD_MS)
+            self.duration_ms = min(max(doubled_ms, self.min_duration_ms), self.max_duration_ms)
         self.until_ms = now_ms + self.duration_ms
 
     def is_recent(self, now_ms: int) -> bool:
-        return now_ms < self.until_ms + MAX_HOLD_MS // 2
+        return now_ms < self.until_ms + self.max_duration_ms // 2
 
 
 class LeaderPlacement:
@@ -117,6 +120,8 @@ class LeaderPlacement:
         """Paces each group's transfers to a better-connected node, while the ranks stay the same."""
         self._balance_holds: dict[int, _Hold] = {}
         """Paces each group's other transfers, in case the target cannot win or keep the leadership."""
+        self._fault_hold = _Hold(ABDICATION_MS, MAX_ABDICATION_MS)
+        """Keeps leaderships away from this node after a fault has made it give one up."""
         self._next_balance_ms = self._abdicated_until_ms = 0
 
     # --- connectivity ------------------------------------------------------------------------
@@ -187,7 +192,7 @@ class LeaderPlacement:
         """Return the value for `ShardReport.can_lead`."""
         problems = self._service_problems()
         return (
-            now_ms >= max(self._abdicated_until_ms, self._link_hold.until_ms)
+            now_ms >= max(self._abdicated_until_ms, self._fault_hold.until_ms, self._link_hold.until_ms)
             and not self._connectivity.missing_links()
             and not self._disks.is_local_full()
             and not any(group.service_name in problems for group in filter(self._is_balanced, self._groups.values()))
@@ -195,7 +200,9 @@ class LeaderPlacement:
 
     def on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
         """Note that this node has given up a leadership, so that balancing does not hand it straight back."""
-        if trigger in _ABDICATION_TRIGGERS and self._is_balanced(group):
+        if trigger in _FAULT_TRIGGERS and self._is_balanced(group):
+            self._fault_hold.start(self._host.now_ms())
+        elif trigger == "request" and self._is_balanced(group):
             self._abdicated_until_ms = self._host.now_ms() + ABDICATION_MS
 
     def _is_balanced(self, group: ReplicatedGroup) -> bool:

@@ -10,6 +10,7 @@ import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.node.config.config import NodeConfig, PlacementConfig
+from quorate.node.leaders import placement
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import SetLeaderZone
 from tests.support.node.simulated_cluster import ZooKeeperCluster
@@ -155,6 +156,19 @@ def test_links_that_fail_in_turn_stop_moving_the_leaders_until_one_stays_broken(
     leader = cluster.wait_for_leader()
     cluster.partition(2, leader)
     cluster.wait_for_leaders({1 - leader}, 12)
+
+
+def test_node_that_keeps_giving_up_the_leadership_gets_it_back_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(placement, "ABDICATION_MS", 10_000)
+    cluster = ZonedCluster()
+    cluster.prefer(0)
+    node = cluster.nodes[0]
+    group = node.groups()[0]
+    for trigger, pause_s in ("disk", 10), ("disk", 20), ("request", 10):
+        cluster.simulation.run(cluster.machine(0), node.leader_transfer.transfer(group, trigger, "a test"))
+        cluster.pass_time(pause_s - 1)
+        assert not group.is_ready_leader()
+        cluster.wait_for_leaders({0}, 5)
 
 
 def test_node_that_fails_and_reconnects_link_by_link_moves_no_leader() -> None:
