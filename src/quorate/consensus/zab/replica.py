@@ -302,12 +302,15 @@ class ZabReplica(BaseReplica[ZabState]):
     def _receive_take_over(self, sender: NodeId, message: TakeOver) -> None:
         """Follow the target of a leadership transfer.
 
-        This applies only if this server is the transferring leader or an established follower.
+        This applies only if this server is the transferring leader, is an established follower, or is looking for a
+        leader. After a broken link, the target may need servers that do not hear the old leader or missed its epoch.
         """
         state, role = self._state, self._role
-        if message.epoch != state.accepted_epoch:
+        if isinstance(role, Looking):
+            should_follow = message.epoch >= state.accepted_epoch
+        elif message.epoch != state.accepted_epoch:
             return
-        if isinstance(role, Leader):
+        elif isinstance(role, Leader):
             should_follow = role.transfer_target() == sender
         else:
             should_follow = isinstance(role, Follower) and role.established

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 
@@ -128,6 +128,30 @@ def test_leaders_gather_in_one_core_if_no_node_reaches_more_members() -> None:
         cluster.partition(*link)
     cluster.wait_for_leaders({0, 1, 2}, 1.8)
     cluster.assert_stable(5)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_voters_that_have_lost_the_leader_help_its_successor_to_take_over(protocol: str) -> None:
+    """Node 4 would win a ZAB election again, and node 1 has no quorum without node 0 or node 2."""
+    cluster = ZonedCluster(5, protocol)
+    cluster.prefer(4)
+    cluster.pass_time(7)  # Just after the start, an unreachable node may still be connecting.
+    for link in [(0, 4), (2, 4), (0, 3), (1, 3), (2, 3)]:
+        cluster.partition(*link)
+    cluster.wait_for_leaders({0, 1, 2}, 1.6)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_voters_that_have_missed_a_term_help_the_successor_too(protocol: str) -> None:
+    cluster = ZonedCluster(5, protocol)
+    cluster.prefer(3)
+    for link in product((0, 2), (1, 3, 4)):
+        cluster.partition(*link)
+    cluster.prefer(4)
+    cluster.partition(1, 3)
+    cluster.heal(0, 1)
+    cluster.heal(2, 1)
+    cluster.wait_for_leaders({0, 1, 2}, 10)
 
 
 def test_flapping_link_soon_stops_moving_the_leaders() -> None:
