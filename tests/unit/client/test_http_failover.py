@@ -23,6 +23,7 @@ from quorate.cli.common.endpoints import find_node
 from quorate.client.consul.kv_adapter import ConsulKVClient
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.scheduler import Simulation
+from quorate.net.http1.client import HttpClient
 from quorate.node.config.address import Address
 from quorate.services.consul.client_agent.servers import Call, ServerPool
 from quorate.services.consul.errors import OutcomeUnknownError, ServerError
@@ -179,6 +180,32 @@ def test_other_write_is_sent_once_and_the_next_one_succeeds(servers: Servers, ki
         servers.run(request(), within_s=2.6)
     assert servers.receivers == [0, 0]
     servers.run(request(), within_s=0.4)
+
+
+@pytest.mark.parametrize("kind", UNREPEATABLE)
+def test_other_write_is_sent_once_while_its_caller_handles_a_cancellation(
+    servers: Servers, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def close_without_response(node: int, path: str, needs_leader: bool) -> tuple[int, object]:
+        count = len(servers.receivers)
+        response = await respond(node, path, needs_leader)
+        if count == 0 and servers.receivers:
+            raise EOFError
+        return response
+
+    async def write_in_cleanup() -> None:
+        try:
+            await HttpClient("10.9.9.9", 80).request("GET", "/", {})
+        finally:
+            with pytest.raises((quorate.OutcomeUnknown, OutcomeUnknownError)):
+                await make_request(kind)()
+
+    respond = servers._respond
+    monkeypatch.setattr(servers, "_respond", close_without_response)
+    servers.simulation.network.cut("client", "10.9.9.9")
+    with pytest.raises(TimeoutError):
+        servers.run(write_in_cleanup(), within_s=0.1)
+    assert servers.receivers == [0]
 
 
 @pytest.mark.parametrize("kind", UNREPEATABLE)

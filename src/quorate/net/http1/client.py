@@ -12,6 +12,7 @@ from typing import Final
 import h11
 import msgspec
 
+from quorate.net.failover import AbandonedError
 from quorate.net.http1.fast_path import encode_head, parse_simple_response
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
 from quorate.net.resolver import connect_by_name
@@ -53,7 +54,9 @@ def is_proxy_error(response: ClientResponse) -> bool:
 
 def was_sent(error: Exception) -> bool:
     """Return whether a request that failed with this error may have reached the server."""
-    was_connected = error.__context__ is None or NOT_SENT not in error.__context__.args
+    # The context of any other error may be the cancellation of an earlier request, which the caller is handling.
+    is_interruption = isinstance(error, TimeoutError | AbandonedError) and error.errno is None
+    was_connected = not is_interruption or error.__context__ is None or NOT_SENT not in error.__context__.args
     return was_connected and not isinstance(error, ConnectionRefusedError)
 
 
