@@ -208,6 +208,22 @@ def test_other_write_is_sent_once_while_its_caller_handles_a_cancellation(
     assert servers.receivers == [0]
 
 
+def test_agent_sends_a_write_once_if_a_proxy_responds_with_503(servers: Servers) -> None:
+    async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, EOFError), contextlib.closing(writer):
+            while (await reader.readuntil(b"\r\n\r\n")).startswith(b"GET"):
+                writer.write(b'HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\n"a"')
+            # Envoy responds like this if the server closes the connection after it has received the request.
+            writer.write(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 5\r\n\r\nreset")
+
+    servers.run(asyncio.start_server(proxy, "client", 80))
+    pool = agent_pool()
+    pool.configure(["client:80"], None)
+    with pytest.raises(OutcomeUnknownError):
+        servers.run(pool.request(Call("PUT", "/v1/kv/a", {}, is_idempotent=False)))
+    assert not servers.receivers
+
+
 @pytest.mark.parametrize("kind", UNREPEATABLE)
 def test_idle_client_sends_no_such_write_to_a_silent_node(servers: Servers, kind: str) -> None:
     servers.run((request := make_request(kind))())

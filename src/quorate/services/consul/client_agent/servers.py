@@ -26,6 +26,7 @@ from quorate.net.http1.client import (
     EmptyResponseError,
     HttpClient,
     HttpConnection,
+    is_proxy_error,
     was_sent,
 )
 from quorate.net.http1.failover import MAX_SILENCE_S, HttpNode, NodeRotation
@@ -48,8 +49,6 @@ REBALANCE_INTERVAL_S: Final = 60.0
 MAX_BUFFERED_BYTES: Final = 256 << 10
 """A larger response is passed on while it arrives."""
 _REFUSAL_STATUSES: Final = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.LOOP_DETECTED, HTTPStatus.MISDIRECTED_REQUEST)
-_PROXY_STATUSES: Final = (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT)
-"""A reverse proxy has lost its server, which may have received the request."""
 _REFUSAL_TEXTS: Final = (NO_LEADER.encode(), NODE_STOPPING.encode())
 _FOREIGN_STATUSES: Final = (301, 302, 307, 308, 401, 404, 405, 415, 501)
 """No Quorate server responds with these to a request of `agent.protocol`."""
@@ -262,7 +261,7 @@ class ServerPool:
         connection = await client.acquire()
         try:
             response = await connection.exchange(call.method, call.target, headers, call.body, None, pause_bytes)
-            if response.status in _PROXY_STATUSES:
+            if is_proxy_error(response):  # The proxy's server may have received the request, even after a 503.
                 raise ConnectionError(f"a proxy responded with status {response.status}")
         except BaseException:
             connection.writer.transport.abort()
