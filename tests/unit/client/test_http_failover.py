@@ -56,6 +56,7 @@ class Servers:
         self.delays_s = [0.0] * 5
         self.zones = [""] * 5
         self.hint = ""
+        self.urls = URLS
         self._client = self.simulation.boot("client")
         for node, host in enumerate(HOSTS):
             self.simulation.run(self.simulation.boot(host), asyncio.start_server(partial(self._serve, node), host, 80))
@@ -77,8 +78,9 @@ class Servers:
     async def _respond(self, node: int, path: str, needs_leader: bool) -> tuple[int, object]:
         has_leader = node not in self.leaderless
         status = {"cluster": "c", "protocol": "raft", "role": "follower", "term": 1, "ready": True}
+        zones = dict(zip(URLS, self.zones, strict=True))
         documents = {
-            "/-/nodes": {"nodes": URLS, "zone": self.zones[node], "zones": dict(zip(URLS, self.zones, strict=True))},
+            "/-/nodes": {"nodes": self.urls, "zone": self.zones[node], "zones": zones},
             "/-/shards": {"version": 1, "slots": [[0, 16384, 1]], "nodes": dict(enumerate(URLS))},
             "/v1/status/leader": "leader" if has_leader else "",
             "/status": {**status, "node": node, "leader": 4 if has_leader else None, "members": [], "groups": []},
@@ -318,6 +320,31 @@ def test_isolated_node_behind_load_balancer_is_left(servers: Servers) -> None:
         servers.run(client.get("a"), within_s=0.9)
     backend = 1
     servers.run(client.get("a"))
+
+
+def test_lost_probe_is_replaced_while_a_watch_receives_events(servers: Servers) -> None:
+    async def balancer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if writers:
+            writers.append(writer)
+            await servers._serve(0, reader, writer)
+            return
+        writers.append(writer)
+        writer.write(b'HTTP/1.1 200 OK\r\n\r\nid: 1\ndata: {"node": 0}\n\n')
+        while not writer.is_closing():
+            await asyncio.sleep(2)
+            writer.write(b'id: 2\ndata: {"node": 0}\n\n')
+
+    writers: list[asyncio.StreamWriter] = []
+    servers.urls = []
+    servers.run(asyncio.start_server(balancer, "client", 80))
+    client = quorate.AsyncObjects("http://client:80", random=Random(0))
+    servers.run(anext(watch := client.watch(Tally, "a")))
+    servers.sleep(2)
+    for writer in writers[1:]:  # Their node has become silent, unlike that of the watch.
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+    servers.sleep(6)
+    servers.run(client.call(Tally.add, "a"))
+    servers.run(watch.aclose())
 
 
 def test_client_ignores_a_leader_that_only_its_peers_reach(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
