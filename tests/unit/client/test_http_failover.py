@@ -25,6 +25,7 @@ from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.http1.client import HttpClient
 from quorate.node.config.address import Address
+from quorate.services.consul.agent.protocol import PATH_PREFIX
 from quorate.services.consul.client_agent.servers import Call, ServerPool
 from quorate.services.consul.errors import OutcomeUnknownError, ServerError
 
@@ -400,6 +401,19 @@ def test_agent_leaves_a_server_that_passes_probes_but_confirms_no_heartbeat(serv
     servers.delays_s[0] = 60
     servers.run(pool.heartbeat(call))
     servers.run(pool.request(call), within_s=0.1)
+
+
+def test_agent_does_not_flood_a_server_of_another_product(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def respond_as_consul(node: int, path: str, needs_leader: bool) -> tuple[int, object]:
+        servers.receivers.append(node)
+        return (200, "leader") if path == "/v1/status/leader" else (404, None)
+
+    monkeypatch.setattr(servers, "_respond", respond_as_consul)
+    pool = agent_pool()
+    for target in (f"{PATH_PREFIX}heartbeat", "/v1/kv/a"):
+        with pytest.raises(ServerError, match="not the Consul API of a Quorate server"):
+            servers.run(pool.request(Call("GET", target, {}, timeout_s=2)))
+    assert len(servers.receivers) < 30
 
 
 def test_command_gets_past_silent_and_isolated_endpoints(servers: Servers) -> None:

@@ -223,6 +223,8 @@ class ServerPool:
                         response, unfinished = await self._exchange(server, attempt, pause_bytes)
             except (OSError, h11.RemoteProtocolError) as error:
                 rotation.on_error(server, error)
+                if server.is_foreign:  # It may pass every probe, as a server of HashiCorp Consul does.
+                    rotation.on_refusal(server, _FOREIGN_PROBLEM)
                 if not call.is_idempotent and was_sent(error):
                     raise OutcomeUnknownError(
                         f"rpc error making call to {server.name}: {rotation.problems[server]}"
