@@ -15,6 +15,7 @@ import quorate
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
+from quorate.client.zookeeper.lock import AsyncZnodeLock
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import ServerOptions, UnaryMethod
@@ -276,6 +277,17 @@ def test_znode_watch_survives_a_failover_between_an_event_and_its_read() -> None
         world.simulation.network.cut(CLIENT, watcher.server.partition(":")[0])
         revision = await writer.put("a", 1)
         assert (await change).revision == revision
+
+    world.run(scenario())
+
+
+def test_znode_lock_survives_a_failover_while_it_creates_its_path() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses, InOrder(0)) as client:
+            world.isolate(1)
+            assert await AsyncZnodeLock(client, "/a", "test", None).acquire()
 
     world.run(scenario())
 

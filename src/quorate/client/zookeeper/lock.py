@@ -120,11 +120,11 @@ class AsyncZnodeLock:
 
     async def _enqueue(self) -> None:
         """Create this lock's znode exactly once, even if a reply is lost."""
-        await ensure_path(self._client, self._path)
         while not self._node_name:
-            # The following request renews the session, so it lasts at least one timeout from now.
-            self._confirmed_at_s = asyncio.get_running_loop().time()
             with contextlib.suppress(ConnectionLoss):
+                await ensure_path(self._client, self._path)
+                # The following request renews the session, so it lasts at least one timeout from now.
+                self._confirmed_at_s = asyncio.get_running_loop().time()
                 self._node_name = next(
                     (name for name in await self._list_queue() if name.startswith(self._node_prefix)), ""
                 )
