@@ -15,7 +15,7 @@ import quorate
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
-from quorate.client.zookeeper.lock import AsyncZnodeLock
+from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock
 from quorate.lab.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.net.grpc.api import ServerOptions, UnaryMethod
@@ -288,6 +288,23 @@ def test_znode_lock_survives_a_failover_while_it_creates_its_path() -> None:
         async with ZooKeeperClient(world.addresses, InOrder(0)) as client:
             world.isolate(1)
             assert await AsyncZnodeLock(client, "/a", "test", None).acquire()
+
+    world.run(scenario())
+
+
+def test_znode_election_is_observed_across_a_failover() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with (
+            ZooKeeperClient(world.addresses, InOrder(0)) as observer,
+            ZooKeeperClient(world.addresses[1:], InOrder(1)) as candidate,
+        ):
+            leader = asyncio.ensure_future(anext(AsyncZnodeElection(observer, "/a", "", None).observe()))
+            await asyncio.sleep(0.1)
+            world.simulation.network.cut(CLIENT, world.hosts[0])
+            token = await AsyncZnodeElection(candidate, "/a", "test", None).acquire()
+            assert (await leader).token == token
 
     world.run(scenario())
 

@@ -213,7 +213,7 @@ class AsyncZnodeElection(AsyncZnodeLock):
     async def observe(self) -> AsyncIterator[Leader]:
         """Yield the current leader and each later one. A leader with a very short term may be skipped."""
         while True:
-            with translate_errors(self._path):
+            with translate_errors(self._path), contextlib.suppress(ConnectionLoss):
                 await self._client.start()
                 await ensure_path(self._client, self._path)
                 queue = await self._list_queue()
