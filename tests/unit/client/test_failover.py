@@ -449,5 +449,19 @@ def test_unanswered_zookeeper_write_names_the_nodes() -> None:
     world.run(scenario())
 
 
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_only_zookeeper_address_is_not_called_reachable_when_it_is_down(is_silent: bool) -> None:
+    world = World(1, zookeeper=True)
+    world.isolate(1, is_silent=is_silent)
+
+    async def scenario() -> None:
+        async with zookeeper_client([f"{world.hosts[0]}:1"]) as client:
+            with pytest.raises(quorate.Unavailable) as raised:
+                await client.get("a")
+        assert "reachable" not in str(raised.value)
+
+    world.run(scenario())
+
+
 def zookeeper_client(addresses: list[str]) -> ZooKeeperKVClient:
     return ZooKeeperKVClient(f"zookeeper://{','.join(addresses)}", "test", random=InOrder(0))

@@ -537,7 +537,9 @@ class ZooKeeperClient:
             await backoff.sleep()
 
     def _needs_probes(self, server: Server) -> bool:
-        """Return false for the only server, and for the connected one while the client waits for nothing."""
+        """Return false for the only server while it works, and for the connected one while the client is idle."""
+        if server.connection is None and (server.attempts or server.health is Health.FAILED):
+            return True
         is_idle = server.connection is not None and server.connection.is_idle and self._watches.is_empty
         return not is_idle and len(self.failover.nodes) > 1
 
