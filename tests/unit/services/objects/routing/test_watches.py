@@ -49,12 +49,14 @@ class WatchedCluster(Cluster):
         seen: list[int | str] = []
 
         async def follow() -> None:
-            async with quorate.AsyncObjects([f"{node_host(node)}:8000" for node in nodes], timeout=2) as objects:
-                try:
-                    async for cell in objects.watch(Cell, target.key):
-                        seen.append(cell.count())  # noqa: PERF401
-                except (quorate.Unavailable, quorate.InvalidCommand) as error:
-                    seen.append(str(error))
+            # The garbage collector ends most of these coroutines, and it cannot run the exit of an `async with` block.
+            objects = quorate.AsyncObjects([f"{node_host(node)}:8000" for node in nodes], timeout=2)
+            try:
+                async for cell in objects.watch(Cell, target.key):
+                    seen.append(cell.count())  # noqa: PERF401
+            except (quorate.Unavailable, quorate.InvalidCommand) as error:
+                seen.append(str(error))
+            await objects.close()
 
         self._tasks.append(self.simulation.start(self._clients[client], follow(), "watch"))
         self.wait_until(lambda: seen)
