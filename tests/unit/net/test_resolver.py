@@ -1,4 +1,4 @@
-"""Tests for name lookups that are slow, and for names with several addresses."""
+"""Tests for name lookups that are slow or fail, and for names with several addresses."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from quorate.net import resolver
+from quorate.net.http1.client import HttpClient
 from quorate.net.resolver import connect_by_name, connect_to_any, resolve
 from tests.support.deadlines import scaled
 
@@ -73,3 +74,8 @@ def test_client_gets_past_silent_and_refusing_addresses_of_a_name(monkeypatch: p
         with pytest.raises(ConnectionRefusedError):
             runner.run(connect(1))
         assert all(sock.fileno() == -1 for sock in sockets)
+
+
+def test_http_client_reports_a_malformed_name_as_a_failed_connection() -> None:
+    with pytest.raises(ConnectionRefusedError, match="cannot connect"):
+        asyncio.run(HttpClient("db..example", 1).probe("/", {}))

@@ -156,7 +156,7 @@ class HttpClient:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 connect = partial(asyncio.open_connection, limit=READ_BYTES)
                 return await connect_by_name(connect, self._address, self._tls)
-        except OSError as error:
+        except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:
             raise asyncio.CancelledError(NOT_SENT) from error
