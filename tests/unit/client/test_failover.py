@@ -267,6 +267,18 @@ def test_write_on_briefly_stalled_node_keeps_its_outcome(zookeeper: bool) -> Non
     world.run(scenario())
 
 
+def test_write_of_idle_zookeeper_client_on_briefly_stalled_node_keeps_its_outcome() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses, InOrder(0)) as client:
+            await asyncio.sleep(2)
+            world.pause(world.hosts[0], 2.1)
+            await client.set("/", b"1")
+
+    world.run(scenario())
+
+
 def test_znode_watch_survives_a_failover_between_an_event_and_its_read() -> None:
     world = World(zookeeper=True)
 

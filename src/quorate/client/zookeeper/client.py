@@ -626,9 +626,12 @@ class ZooKeeperClient:
         loop = asyncio.get_running_loop()
         if self.state is SessionState.CONNECTED:
             self._set_state(SessionState.CONNECTING)
-        deadline_s = connection.last_received_s + min(OUTCOME_WAIT_S, self.timeout_ms / 2000)
-        while connection.has_write_in_flight and loop.time() < deadline_s:
-            await asyncio.wait([connection.lost], timeout=0.05)
+        if (write := connection.oldest_write) is not None:
+            # Later writes get less time, because all new requests wait. Half of the session timeout is left to move.
+            received_s = connection.last_received_s
+            deadline_s = min(max(write.sent_s, received_s) + OUTCOME_WAIT_S, received_s + self.timeout_ms / 2000)
+            while connection.oldest_write is not None and loop.time() < deadline_s:
+                await asyncio.wait([connection.lost], timeout=0.05)
         connection.abort(reason)
         await connection.lost
 

@@ -37,7 +37,7 @@ class PendingRequest:
     `on_reply(error_code, zxid, record)` runs before any later frame is processed.
     """
 
-    __slots__ = ("on_loss", "on_reply", "op", "record", "xid")
+    __slots__ = ("on_loss", "on_reply", "op", "record", "sent_s", "xid")
 
     def __init__(
         self,
@@ -51,6 +51,7 @@ class PendingRequest:
         self.on_reply = on_reply
         self.on_loss = on_loss
         self.xid = 0
+        self.sent_s = 0.0
 
 
 class ZooKeeperConnection(asyncio.Protocol):
@@ -101,8 +102,9 @@ class ZooKeeperConnection(asyncio.Protocol):
         return not self._in_flight and not self._ping_times
 
     @property
-    def has_write_in_flight(self) -> bool:
-        return any(request.op not in _READ_OPS for request in self._in_flight)
+    def oldest_write(self) -> PendingRequest | None:
+        """The first request in flight that is not a read."""
+        return next((request for request in self._in_flight if request.op not in _READ_OPS), None)
 
     # --- transport callbacks -----------------------------------------------------------------------
 
@@ -159,7 +161,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         self._in_flight.popleft().on_reply(code, zxid, frame[REPLY_HEADER.size :])
 
     def send(self, request: PendingRequest, xid: int) -> None:
-        request.xid = xid
+        request.xid, request.sent_s = xid, self._loop.time()
         self._in_flight.append(request)
         self._write(xid, request.op, request.record)
 
