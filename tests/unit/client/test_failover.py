@@ -448,6 +448,21 @@ def test_idle_zookeeper_client_does_not_take_a_silent_node_for_healthy() -> None
     world.run(scenario())
 
 
+def test_closing_a_zookeeper_client_during_its_handshake_closes_the_socket() -> None:
+    async def scenario() -> None:
+        accepted: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+        await asyncio.start_server(lambda *streams: accepted.put_nowait(streams), CLIENT, 9000)
+        client = ZooKeeperClient([f"{CLIENT}:9000"], InOrder(0))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.start(), 0.1)
+        await client.close()
+        reader, _ = accepted.get_nowait()
+        with suppress(ConnectionResetError):
+            await asyncio.wait_for(reader.read(), 1)
+
+    World(1, zookeeper=True).run(scenario())
+
+
 def test_unanswered_zookeeper_write_names_the_nodes() -> None:
     world = World(1, zookeeper=True)
 

@@ -583,6 +583,9 @@ class ZooKeeperClient:
             if server.health is Health.HEALTHY or self.accepts_read_only:
                 self.failover.report_failure(server, str(error) or "no response to the handshake")
             return None
+        except asyncio.CancelledError:
+            connection.abort("the client was closed")
+            raise
         if response.session_id == 0 or response.timeout_ms <= 0:
             connection.abort("the session has expired")
             self._terminate(SessionState.EXPIRED, SessionExpired(f"session 0x{self.session_id:x}"))
