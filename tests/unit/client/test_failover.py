@@ -321,6 +321,28 @@ def test_znode_election_is_observed_across_a_failover() -> None:
     world.run(scenario())
 
 
+def test_znode_election_yields_a_leader_once_despite_a_lost_connection() -> None:
+    world = World(1, zookeeper=True)
+
+    async def scenario() -> None:
+        async with (
+            ZooKeeperClient(world.addresses, InOrder(0)) as observer,
+            ZooKeeperClient(world.addresses, InOrder(1)) as candidate,
+        ):
+            await AsyncZnodeElection(candidate, "/a", "first", None).acquire()
+            leaders = AsyncZnodeElection(observer, "/a", "", None).observe()
+            assert (await anext(leaders)).value == "first"
+            successor = asyncio.ensure_future(anext(leaders))
+            await asyncio.sleep(0)  # The request that sets the watch is now in flight.
+            observer.drop_connection()
+            await asyncio.sleep(0.5)
+            await candidate.close()
+            await AsyncZnodeElection(observer, "/a", "second", None).acquire()
+            assert (await successor).value == "second"
+
+    world.run(scenario())
+
+
 def test_follower_far_from_the_quorum_serves_linearizable_reads() -> None:
     world = World()
     for host in world.hosts[1:]:

@@ -212,6 +212,7 @@ class AsyncZnodeElection(AsyncZnodeLock):
 
     async def observe(self) -> AsyncIterator[Leader]:
         """Yield the current leader and each later one. A leader with a very short term may be skipped."""
+        previous: Leader | None = None
         while True:
             with translate_errors(self._path), contextlib.suppress(ConnectionLoss):
                 await self._client.start()
@@ -222,7 +223,9 @@ class AsyncZnodeElection(AsyncZnodeLock):
                     continue
                 with contextlib.suppress(NoNode):
                     data, stat = await self._client.get(f"{self._path}/{queue[0]}")
-                    yield Leader(stat.czxid, data.decode(errors="replace"))
+                    if (leader := Leader(stat.czxid, data.decode(errors="replace"))) != previous:
+                        previous = leader
+                        yield leader
                 await self._wait_for_change(queue[0])
 
     async def _wait_for_children(self) -> None:
