@@ -36,13 +36,20 @@ thread for each name, and its late response is still used.
 
 
 async def connect_by_name(
-    connect: Callable[..., Awaitable[T]], address: tuple[str, int], context: ssl.SSLContext | None
+    connect: Callable[..., Awaitable[T]], address: tuple[str, int], context: ssl.SSLContext | None, redials: int = 0
 ) -> T:
-    """Call `connect`, which is like `asyncio.open_connection`, for the first IP address of a host that accepts."""
+    """Call `connect`, which is like `asyncio.open_connection`, for the first IP address of a host that accepts.
+
+    `redials` is how often the caller has looked for a better node behind this name. Each time, another address is
+    tried first, because an isolated node still accepts connections.
+    """
     host, port = address
     ips = [host] if _is_simulated() else await resolve(host)
     if len(ips) == 1:
         return await connect_to_any(connect, ips, address, context)
+    if redials:
+        first = sorted(ips)[redials % len(ips)]  # Without sorting, a name server's rotation could cancel this one.
+        ips.sort(key=lambda ip: ip != first)
     options = {} if context is None else {"ssl": context, "server_hostname": host}
     return await connect(sock=await _open_first_socket(ips, port), **options)
 

@@ -35,6 +35,7 @@ class Member(Node):
         self._address = (host.strip("[]"), int(port))
         super().__init__(f"{self._address[0]}:{port}")
         self._tls = tls
+        self._redials = 0
         self.channel = Channel(*self._address, tls)
         """Each connection has a new channel, because an auth token does not survive a restart of the member."""
         self._previous_channel = self.channel
@@ -67,7 +68,8 @@ class Member(Node):
                 check.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def probe_new_connection(self) -> bool:
-        spare, is_better = Channel(*self._address, self._tls), False
+        self._redials += 1
+        spare, is_better = Channel(*self._address, self._tls, self._redials), False
         try:
             with suppress(ConnectionError):  # The member may just be at its connection limit.
                 is_better = await _check(spare)
@@ -87,7 +89,7 @@ class Member(Node):
             await asyncio.sleep(STAGGER_S if is_uploading else OUTCOME_WAIT_S / 2)
             if self.last_received_s > activity_s:
                 continue
-            second = Channel(*self._address, self._tls)
+            second = Channel(*self._address, self._tls, self.channel.redials)
             try:
                 has_leader = await _check(second)
             except ConnectionError:

@@ -72,6 +72,8 @@ class HttpClient:
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self.last_received_s = float("-inf")
         """The loop time at which data last arrived from the server. An error of a proxy resets it."""
+        self.redials = 0
+        """Selects the first address that a new connection tries. See `connect_by_name`."""
 
     def may_refer_to(self, url: str) -> bool:
         """Return whether a client may use a URL that this server names, which must not be a downgrade from TLS.
@@ -155,7 +157,7 @@ class HttpClient:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 connect = partial(asyncio.open_connection, limit=READ_BYTES)
-                return await connect_by_name(connect, self._address, self._tls)
+                return await connect_by_name(connect, self._address, self._tls, self.redials)
         except (OSError, UnicodeError) as error:  # UnicodeError is raised for a host like "a..b"
             raise ConnectionRefusedError(f"cannot connect: {str(error) or 'timed out'}") from error
         except asyncio.CancelledError as error:

@@ -76,6 +76,7 @@ class HttpNode(Node):
 
     async def probe_new_connection(self) -> bool:
         self.client.close_idle()
+        self.client.redials += 1
         if has_leader := await self.probe():
             self._abandon_repeatable(inf)
         return has_leader
