@@ -62,10 +62,14 @@ downgrade validate new
 snapshot save {file}
 compaction {r2} --physical
 endpoint hashkv -w json
-member add late --learner --peer-urls=http://127.0.0.1:1
+member add late --learner --peer-urls=http://127.0.0.1:4
 member update {member} --peer-urls=http://127.0.0.1:3
 """
-"""The update is last, because etcd 3.5.1 lists an updated learner as a voter."""
+"""The update is last, because etcd 3.5.1 lists an updated learner as a voter.
+
+Each added member has its own URL. etcd derives a member's ID from its URL and the current second, and refuses the ID of
+a removed member.
+"""
 
 
 def run_session(server: EtcdApiCluster, program: str, commands: str) -> Session:

@@ -156,6 +156,16 @@ def drop_connection_before_response(request: pytest.FixtureRequest, monkeypatch:
         monkeypatch.setattr(ConnectionHandler, "_send_request", send_with_next_request)
 
 
+@pytest.fixture(autouse=True)
+def keep_barrier_open(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the race in `test_lock_many_threads`, whose barrier counts only the threads that have not left it yet.
+
+    A thread would wait forever if another one took and released the lock between two of its polls.
+    """
+    if request.node.name == "test_lock_many_threads":
+        monkeypatch.setattr("kazoo.tests.test_lock.SleepBarrier.__exit__", lambda *arguments: None)
+
+
 replacement = sys.modules["kazoo.testing.common"] = ModuleType("kazoo.testing.common")
 vars(replacement)["ZookeeperCluster"] = ManagedCluster
 # With CI set, kazoo also checks that the server reports this version.
