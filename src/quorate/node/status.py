@@ -7,13 +7,14 @@ import dataclasses
 import time
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import asdict, replace
 
 from quorate._version import __version__
 from quorate.common.runtime import format_version
 from quorate.common.runtime.memory import MemoryBudget
+from quorate.consensus.api.replica import Leadership
 from quorate.net.wire.admin import (
     ConsoleStatus,
     DirectoryStatus,
@@ -40,6 +41,17 @@ from quorate.node.security.context import SecurityContext
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.wal.sync_policy import SyncPolicy
+
+READINESS_MAX_AGE_S: Final = 0.1
+"""Probes on the client ports share one measurement for this long, because every waiting client sends them."""
+
+
+class _Readiness(NamedTuple):
+    """A result of `unready_reason`, which is valid until it expires or a group has another leadership."""
+
+    reason: str | None
+    expires_s: float
+    leaderships: list[Leadership]
 
 
 class ReportedNode(Protocol):
@@ -85,6 +97,7 @@ class StatusReporter:
         self._monitor = monitor
         self._started_s = started_s
         self._loop = asyncio.get_running_loop()
+        self._readiness: dict[str, _Readiness] = {}
 
     @cached_property
     def _settings(self) -> dict[str, Any]:
@@ -93,18 +106,25 @@ class StatusReporter:
     def status(self) -> NodeStatus:
         """Return the current status document."""
         routers = tuple(router.describe() for router in self._group_manager.routers.values())
-        status = self._measure(self._node.groups(), routers)
+        status = self._measure(self._node.groups(), routers, with_stats=True)
         return replace(status, conditions=find_conditions(status))
 
     def unready_reason(self, service: str) -> str | None:
         """See `FrontendConfig.unready_reason`. This skips the other services, which may have hundreds of shards."""
-        status = self._measure([group for group in self._node.groups() if group.service_name == service], ())
+        groups = [group for group in self._node.groups() if group.service_name == service]
+        leaderships, now_s = [group.leadership for group in groups], self._loop.time()
+        last = self._readiness.get(service)
+        if last is not None and now_s < last.expires_s and last.leaderships == leaderships:
+            return last.reason
+        status = self._measure(groups, (), with_stats=False)
         conditions = (each for each in find_conditions(status) if each.subject in ("", service))
-        return next((each.code for each in conditions if HealthCheck.READY in each.fails), None)
+        reason = next((each.code for each in conditions if HealthCheck.READY in each.fails), None)
+        self._readiness[service] = _Readiness(reason, now_s + READINESS_MAX_AGE_S, leaderships)
+        return reason
 
-    def _describe_groups(self, groups: Sequence[ReplicatedGroup]) -> Iterator[GroupStatus]:
+    def _describe_groups(self, groups: Sequence[ReplicatedGroup], *, with_stats: bool) -> Iterator[GroupStatus]:
         """Describe replicas, and add what the peers and the slot map say about their groups."""
-        statuses = [group.describe() for group in groups]
+        statuses = [group.describe(with_stats=with_stats) for group in groups]
         is_map_current = any(each.group == CLUSTER_GROUP and each.has_applied_read_index for each in statuses)
         new_shards = self._groups_awaiting_slots() if is_map_current else set()
         for group, status in zip(groups, statuses, strict=True):
@@ -140,12 +160,15 @@ class StatusReporter:
         reports = (connectivity.unreachable_from(peer) or () for peer in connectivity.reachable)
         return any(node not in unreachable for unreachable in reports) and node in self._admission.addresses()
 
-    def _measure(self, replicas: Sequence[ReplicatedGroup], routers: tuple[RouterStatus, ...]) -> NodeStatus:
+    def _measure(
+        self, replicas: Sequence[ReplicatedGroup], routers: tuple[RouterStatus, ...], *, with_stats: bool
+    ) -> NodeStatus:
         """Return a status document that has no conditions yet."""
         node, admission, manager = self._node, self._admission, self._group_manager
         config, store, directory = node.config, node.members, node.members.directory
         identity, wal, tls = self._data_dir.identity, self._data_dir.wal, self._security.tls
-        groups = tuple(_with_router_stats(group, routers) for group in self._describe_groups(replicas))
+        described = self._describe_groups(replicas, with_stats=with_stats)
+        groups = tuple(_with_router_stats(group, routers) for group in described)
         pending_groups = {str(group): version for group, version in store.pending_groups().items()}
         services = directory.filter_services(SERVICES) or config.services
         if config.is_data_node:

@@ -923,6 +923,7 @@ class FrontendConfig:
     """Returns the code of a condition that makes the node unready for this unsharded service, or None.
 
     The API's readiness check must fail while there is one. The code has no details, so anonymous callers may see it.
+    The result follows the group's leadership at once, and other changes within 0.1 s.
     """
     heartbeat_interval_ms: int = 80
     election_timeout_ms: int = 300

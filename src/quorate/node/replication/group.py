@@ -318,8 +318,8 @@ class ReplicatedGroup:
     def wall_ms(self) -> int:
         return self._host.wall_ms()
 
-    def describe(self) -> GroupStatus:
-        """Return this group's part of the node status."""
+    def describe(self, *, with_stats: bool = True) -> GroupStatus:
+        """Return this group's part of the node status. The cost of the statistics grows with the number of clients."""
         status = self.replica.status()
         return GroupStatus(
             group=self.group_id,
@@ -351,8 +351,8 @@ class ReplicatedGroup:
             in_flight_write_cost=self.proposals.admission.in_flight_cost(),
             corruption_checks=self.corruption_checker.completed_checks,
             divergent_voters=tuple(self.corruption_checker.divergent_voters()),
-            store=self.store.stats(),
-            frontend=self.frontend.stats(),
+            store=self.store.stats() if with_stats else {},
+            frontend=self.frontend.stats() if with_stats else {},
         )
 
     def is_ready_leader(self) -> bool:
