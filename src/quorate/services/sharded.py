@@ -252,6 +252,10 @@ class Router(Protocol):
         """Return whether nothing needs a punctual `tick`."""
         ...
 
+    def can_lead(self) -> bool:
+        """Return whether this node could execute requests as a leader. Otherwise balancing sends it no leadership."""
+        ...
+
     def stats(self) -> dict[str, int]:
         """Return counters for status and metrics by name."""
         ...

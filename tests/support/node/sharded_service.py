@@ -67,6 +67,9 @@ class RecordingRouter(NoFrontend):
         for record in self.local_state.snapshot():
             yield record
 
+    def can_lead(self) -> bool:
+        return True
+
     def describe_eventual(self) -> None: ...
 
     def describe_schemas(self) -> SchemaStatus:

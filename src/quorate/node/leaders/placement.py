@@ -37,6 +37,7 @@ from quorate.services.membership.commands import NodeLabels
 from quorate.services.membership.leader_balance import plan_transfers
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
+from quorate.services.sharded import Router
 
 CONFIRM_MS: Final = 300
 """A leader acts on a broken link after this time, in which the reports of all nodes catch up with the fault."""
@@ -57,6 +58,13 @@ MAX_ABDICATION_MS: Final = 600_000
 _FAULT_TRIGGERS: Final = ("disk", "full", "loop", "code")
 
 
+class _HostedRouter(Protocol):
+    """The part of a `HostedRouter` that is used here. `node.sharding` imports this module."""
+
+    @property
+    def router(self) -> Router: ...
+
+
 class PlacedNode(Protocol):
     """The parts of a node that its `LeaderPlacement` uses."""
 
@@ -64,6 +72,8 @@ class PlacedNode(Protocol):
     members: ClusterStore
     connectivity: Connectivity
     leader_transfer: LeaderTransfer
+
+    def routers(self) -> Sequence[_HostedRouter]: ...
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
 
@@ -195,6 +205,7 @@ class LeaderPlacement:
             now_ms >= max(self._abdicated_until_ms, self._fault_hold.until_ms, self._link_hold.until_ms)
             and not self._connectivity.missing_links()
             and not self._disks.is_local_full()
+            and all(hosted.router.can_lead() for hosted in self._node.routers())
             and not any(group.service_name in problems for group in filter(self._is_balanced, self._groups.values()))
         )
 

@@ -537,6 +537,9 @@ class ObjectsRouter:
         is_busy = self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count()
         return not is_busy and self.eventual.is_idle()
 
+    def can_lead(self) -> bool:
+        return self.catalogue is not None and not self._worker.is_failing()
+
     def stats(self) -> dict[str, int]:
         catalogue = self._worker.catalogue
         return {
