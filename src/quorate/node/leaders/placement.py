@@ -86,12 +86,15 @@ class _Hold:
     max_duration_ms: int = MAX_HOLD_MS
     duration_ms: int = 0
     until_ms: int = 0
+    count: int = 0
+    """The number of periods so far. Each attempt uses it to choose another target."""
 
     def start(self, now_ms: int) -> None:
         """Start the period, or restart it with the same duration if it is still running."""
         if now_ms >= self.until_ms:
             doubled_ms = 2 * self.duration_ms if self.is_recent(now_ms) else 0
             self.duration_ms = min(max(doubled_ms, self.min_duration_ms), self.max_duration_ms)
+            self.count += 1
         self.until_ms = now_ms + self.duration_ms
 
     def is_recent(self, now_ms: int) -> bool:
@@ -257,7 +260,7 @@ class LeaderPlacement:
             if group in shards:
                 candidates[group] = eligible
             elif eligible and leader not in eligible:
-                targets[group] = eligible[0]
+                targets[group] = eligible[0 if hold is None else hold.count % len(eligible)]
         for chain in plan_transfers({group: leaders[group] for group in candidates}, candidates):
             targets |= chain
             if len(targets) >= TRANSFERS_PER_ROUND:

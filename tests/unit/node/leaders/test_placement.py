@@ -31,7 +31,10 @@ class ZonedCluster(ZooKeeperCluster):
         self.wait_for(lambda: all(group.is_asleep for group in self.replicas()) or None)
 
     def config(self, node: int) -> NodeConfig:
-        return dataclasses.replace(super().config(node), placement=PlacementConfig(zone=str(node)))
+        return dataclasses.replace(super().config(node), placement=PlacementConfig(zone=self.zone(node)))
+
+    def zone(self, node: int) -> str:
+        return str(node)
 
     def replicas(self) -> list[ReplicatedGroup]:
         return [group for node in self.nodes.values() for group in node.groups()]
@@ -205,3 +208,18 @@ def test_node_that_fails_and_reconnects_link_by_link_moves_no_leader() -> None:
     cluster.pass_time(4)
     assert cluster.leader() == leader
     cluster.wait_for_leaders({other}, 5)
+
+
+def test_next_node_of_the_preferred_zone_leads_if_the_first_never_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ZonedCluster, "zone", lambda _, node: "ab"[node >= 2])
+    cluster = ZonedCluster(4)
+    cluster.simulation.run(cluster.machine(0), cluster.nodes[0].shard_operations.set_leader_zone("a"))
+    cluster.wait_for_leaders({0, 1}, 10)
+    can_take_over = placement.LeaderPlacement._can_take_over
+    monkeypatch.setattr(
+        placement.LeaderPlacement,
+        "_can_take_over",
+        lambda self, group, node: node != 2 and can_take_over(self, group, node),
+    )
+    cluster.simulation.run(cluster.machine(0), cluster.nodes[0].shard_operations.set_leader_zone("b"))
+    cluster.wait_for_leaders({3}, 15)
