@@ -179,7 +179,8 @@ class LeaderPlacement:
             self._ranks, self._retry_holds = ranks, {}
 
     def _move_to_better_node(self, group: ReplicatedGroup, now_ms: int) -> None:
-        ranks, hold = self._ranks, self._retry_holds.setdefault(group.group_id, _Hold(2 * CONFIRM_MS))
+        ranks = self._ranks
+        hold = self._retry_holds.setdefault(group.group_id, _Hold(2 * CONFIRM_MS, MAX_ABDICATION_MS))
         if now_ms < hold.until_ms or self._node_id not in ranks:
             return
         better = [
@@ -190,9 +191,12 @@ class LeaderPlacement:
         self._has_found_better_node |= bool(better)
         if better and not self._is_flapping(now_ms):
             best_rank = max(ranks[node] for node in better)
-            targets = self._prefer_zone([node for node in better if ranks[node] == best_rank])
+            best = [node for node in better if ranks[node] == best_rank]
+            # A target whose service is failing hands the leadership back, so later attempts try all of them in turn.
+            targets = best if hold.count else self._prefer_zone(best)
+            target = targets[((group.shard or 0) + hold.count) % len(targets)]
             hold.start(now_ms)
-            self._transfer(group, targets[(group.shard or 0) % len(targets)], "link", "a link of this node is broken")
+            self._transfer(group, target, "link", "a link of this node is broken")
 
     # --- preferred zone and even spread ------------------------------------------------------
 

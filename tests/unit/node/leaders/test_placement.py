@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from itertools import permutations, product
+from unittest.mock import Mock
 
 import pytest
 
@@ -223,3 +224,31 @@ def test_next_node_of_the_preferred_zone_leads_if_the_first_never_catches_up(mon
     )
     cluster.simulation.run(cluster.machine(0), cluster.nodes[0].shard_operations.set_leader_zone("b"))
     cluster.wait_for_leaders({3}, 15)
+
+
+def break_link_beside_failing_node(count: int) -> ZonedCluster:
+    """Let the service fail on node 2, and break the link between node 0 and the leader, node 1."""
+    cluster = ZonedCluster(count)
+    cluster.prefer(1)
+    cluster.simulation.run(cluster.machine(1), cluster.nodes[1].shard_operations.set_leader_zone(""))
+    cluster.nodes[2]._group_manager._problems[1] = "zookeeper", "its port is in use"
+    cluster.pass_time(5)
+    cluster.partition(0, 1)
+    return cluster
+
+
+def test_leader_with_a_broken_link_tries_another_node_if_the_service_fails_on_the_first() -> None:
+    cluster = break_link_beside_failing_node(4)
+    cluster.wait_for(lambda: cluster.leader() == 3 or None, 6)
+    cluster.assert_stable(3)
+
+
+def test_leadership_that_keeps_coming_back_is_soon_moved_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = break_link_beside_failing_node(3)
+    monkeypatch.setattr(placement.LeaderPlacement, "_transfer", transfer := Mock())
+    cluster.pass_time(2)
+    node = cluster.nodes[1]
+    group = node.groups()[0]
+    for elapsed_s in range(3600):
+        node.leader_placement._move_to_better_node(group, group.now_ms() + 1000 * elapsed_s)
+    assert 10 < transfer.call_count < 25
