@@ -112,6 +112,8 @@ class ShardRoutes:
             advice = "start the nodes with `quorate serve`, and check `quorate service list`"
             if self._node.config.is_data_node:
                 advice = "a data node serves it only after the first reshard, so ask a core node"
+            if zone := store.sharding.leader_zone:
+                advice += f". The leaders of all services are kept in the zone {zone}"
             return json_response({"problem": f"{problem}: {advice}"}, HTTPStatus.CONFLICT)
         if self._is_starting():
             problem = "this node has just started, and the cluster group has not confirmed the placement yet"

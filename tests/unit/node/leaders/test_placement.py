@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from quorate.lab.simulation.harness.cluster import node_host
+from quorate.node.admin.shards import ShardRoutes
 from quorate.node.config.config import NodeConfig, PlacementConfig
 from quorate.node.leaders import placement
 from quorate.node.replication.group import ReplicatedGroup
@@ -252,3 +253,11 @@ def test_leadership_that_keeps_coming_back_is_soon_moved_rarely(monkeypatch: pyt
     for elapsed_s in range(3600):
         node.leader_placement._move_to_better_node(group, group.now_ms() + 1000 * elapsed_s)
     assert 10 < transfer.call_count < 25
+
+
+def test_listing_of_shards_names_the_leader_zone_of_a_cluster_without_objects() -> None:
+    cluster = ZonedCluster()
+    cluster.prefer(1)
+    node = cluster.nodes[1]
+    response = cluster.simulation.run(cluster.machine(1), ShardRoutes(node, node.shard_operations)._list(b""))
+    assert b"leaders of all services are kept in the zone 1" in response.body
