@@ -26,7 +26,7 @@ MUTANTS: Final = (
         "weak_read_ignores_zones",
         "Zones: a weak read goes to the replica that responded last",
         "services.objects.routing.shard_client",
-        "if _is_weak_read(request) else",
+        "if prefers_zone else",
         "if False else",
         "test_eventual_writes_and_weak_reads_use_the_replica_in_their_zone",
     ),

@@ -39,6 +39,8 @@ MAX_RESEND_INTERVAL_S: Final = 2.0
 LOST_AFTER_S: Final = 2.0
 """How long a request that must not be resent waits for its response."""
 RETRY_DELAY_S: Final = 0.05
+ZONE_RETRY_MS: Final = 10_000
+"""After a weak read got no response from a replica, the shard's reads ignore zones for this long."""
 MAX_HANDLER_S: Final = 30.0
 """A handler is cancelled after this time, because its caller may have given up long ago."""
 
@@ -98,6 +100,7 @@ class ShardClient:
         """For each shard, the future of each running handler and whether it needs the leader, by sender and call id."""
         self._preferred: Final[dict[ShardId, NodeId]] = {}
         """The replica of each shard that last responded to `request_any`."""
+        self._ignore_zone_until_ms: Final[dict[ShardId, int]] = {}
         locator.listeners.append(self._on_leader_change)
 
     def register(
@@ -162,8 +165,8 @@ class ShardClient:
     ) -> Any:
         """Send a request to the shard's replicas in turn, and return the first response. The caller must set a timeout.
 
-        A weak read starts in this node's zone. Return None if no replica has responded and `is_wanted` has become
-        false.
+        A weak read starts in this node's zone, unless a replica has recently let one wait. Return None if no replica
+        has responded and `is_wanted` has become false.
 
         Raises:
             ShardGone: The shard was dropped.
@@ -174,13 +177,17 @@ class ShardClient:
             while is_wanted():
                 self._check_exists(shard_id)
                 nodes = self._replicas_by_preference(shard_id)
-                for node in own_zone_first(self._host, nodes) if _is_weak_read(request) else nodes:
+                now_ms = self._host.now_ms()
+                prefers_zone = _is_weak_read(request) and now_ms >= self._ignore_zone_until_ms.get(shard_id, 0)
+                for node in own_zone_first(self._host, nodes) if prefers_zone else nodes:
                     if not self._host.is_reachable(node):
                         continue
                     message = ShardRequest(call_id, shard_id, request)
                     response = await self._send(node, message, pending, RESEND_INTERVAL_S)
                     if response is not None and response.body is not None:
                         return response.body
+                    if response is None and prefers_zone:
+                        self._ignore_zone_until_ms[shard_id] = now_ms + ZONE_RETRY_MS
                 await self._wait(pending, None, RETRY_DELAY_S)
             return None
         finally:

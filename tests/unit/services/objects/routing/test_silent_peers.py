@@ -88,6 +88,31 @@ def test_eventual_writes_and_weak_reads_use_the_replica_in_their_zone(monkeypatc
         assert not cluster.run(0, router.call(ObjectName("cell", keys[0]), "count", b"{}", read_options=weak)).problem
 
 
+def test_session_reads_wait_only_once_for_a_lagging_replica_in_their_zone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimulatedCluster, "_placement", lambda _, node: PlacementConfig(zone=ZONES[node]))
+    cluster = Cluster(node_count=4)
+    cluster.sleep(1)
+    cluster.reshard(2, 3)
+    cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)))
+    cluster.sleep(1)
+    router, session = cluster.frontend(0), ObjectReadOptions(ConsistencyLevel.SESSION)
+    [shard] = {0, 1} - router.shards.keys()
+    cell = ObjectName("cell", next(key for key in map(str, range(16)) if router.locator.owner(key_slot(key)) == shard))
+
+    def read() -> None:
+        assert not cluster.run(0, router.call(cell, "count", b"{}", read_options=session)).problem
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.shard(3, shard).group, "read", lambda *_: None)  # It never reaches the client's token.
+        read()
+        with within(cluster, 0.4):
+            for _ in range(3):
+                read()
+    cluster.sleep(10)
+    read()
+    assert router.client._preferred[shard] == 3
+
+
 def test_eventual_quorum_outlasts_a_stall_but_not_a_partition() -> None:
     cluster = EventualCluster()
     cluster.sleep(0.5)
