@@ -185,7 +185,7 @@ MUTANTS: Final = (
     Mutant(
         "outdated_attach_not_repeated",
         "A session stays on its newest connection: the attach of an abandoned connection makes the next one fail",
-        (Change(_ZOOKEEPER_SESSIONS, "if error == ErrorCode.SESSION_MOVED:", "if False:"),),
+        (Change(_ZOOKEEPER_SESSIONS, "if error == ErrorCode.SESSION_MOVED and", "if False and"),),
         check=f"{_SESSION_TESTS}::test_attach_is_repeated_if_the_node_had_an_outdated_epoch",
     ),
 )

@@ -29,6 +29,8 @@ LOG: Final = logging.getLogger("quorate.zookeeper")
 
 MAX_EXPIRIES_PER_TICK: Final = 200
 CHECK_INTERVAL_MS: Final = 500
+REPEAT_ATTACH_WITHIN_MS: Final = 500
+"""An attach that fails later is not repeated. A partition may hide that its client has moved to another node."""
 
 SESSIONS_PER_CONNECTION: Final = 2
 """The session limit is this multiple of the connection limit, to allow for sessions whose clients have disconnected."""
@@ -200,7 +202,7 @@ class SessionManager:
             record = self._store.sessions.get(session)
             command = commands.attach(session, 0 if record is None else record.epoch, password, timeout_ms, node)
         self._context.commands.append(command)
-        self._context.waiters.append(PendingConnect(connection, request, session, password))
+        self._context.waiters.append(PendingConnect(connection, request, session, password, self._group.now_ms()))
         self._scheduler.wake()
 
     def _make_room(self, connection: Connection) -> bool:
@@ -220,7 +222,7 @@ class SessionManager:
             if not error and not self._store.tree.ephemerals.get(pending.session):
                 self._session_limit.abandoned.add(pending.session, _client_of(connection))
             return
-        if error == ErrorCode.SESSION_MOVED:
+        if error == ErrorCode.SESSION_MOVED and self._group.now_ms() - pending.proposed_ms < REPEAT_ATTACH_WITHIN_MS:
             # This node had an outdated epoch. It knows the current one now, and the client is still waiting here.
             self._propose_session(connection, pending.request)
             return

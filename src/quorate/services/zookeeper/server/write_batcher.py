@@ -23,11 +23,14 @@ BYTES_PER_OPERATION: Final = 32
 class PendingConnect:
     """A ZooKeeper connect request that is waiting for the command that creates or attaches its session."""
 
-    def __init__(self, connection: Connection, request: ConnectRequest, session: int, password: bytes) -> None:
+    def __init__(
+        self, connection: Connection, request: ConnectRequest, session: int, password: bytes, proposed_ms: int
+    ) -> None:
         self.connection = connection
         self.request = request
         self.session = session
         self.password = password
+        self.proposed_ms = proposed_ms
 
 
 class PendingExpiry:
