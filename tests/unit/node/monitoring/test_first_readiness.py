@@ -16,7 +16,7 @@ from quorate.node.cluster_restore import plan_cluster, restore_cluster
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.group_manager import HostedService
-from quorate.services.membership.commands import Add, Command, CreateGroup, Member, NodeLabels
+from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, Member, NodeLabels
 from quorate.services.zookeeper.service import ZOOKEEPER
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
 
@@ -36,7 +36,7 @@ def write(cluster: Cluster) -> dict[int, int]:
     return {group.group_id: group.applied_index for group in cluster.nodes.nodes[0].groups()}
 
 
-def submit(cluster: Cluster, command: Command) -> None:
+def submit(cluster: Cluster, command: AnyCommand) -> None:
     async def run() -> None:
         assert (frontend := cluster.nodes.nodes[0].cluster_frontend) is not None
         assert (await frontend.submit(command)).problem is None
