@@ -54,6 +54,7 @@ from quorate.services.objects.store.commands import make_result_key, timestamped
 from quorate.services.sharded import RouterHost
 
 RESEND_INTERVAL_MS: Final = 500
+"""A call is first resent after this time. The time then doubles, or no response of a slow leader would ever count."""
 LARGE_CALL_BYTES: Final = 16 << 10
 """A call whose arguments exceed this size is subject to flow control."""
 MAX_IN_FLIGHT_BYTES: Final = 512 << 10
@@ -112,6 +113,7 @@ class _PendingCall:
         "on_result",
         "open_attempts",
         "refusal",
+        "resend_after_ms",
         "result_key",
         "route",
         "sent_ms",
@@ -143,6 +145,7 @@ class _PendingCall:
         """The number of attempts that may have taken effect, or still may."""
         self.sent_ms: int | None = None
         """When the latest attempt was sent, or None if there is none or it was refused."""
+        self.resend_after_ms = RESEND_INTERVAL_MS
         self.refusal = ""
         """The problem code of the latest refusal, or empty if an attempt has had no response since."""
         self.slot = -1
@@ -461,9 +464,12 @@ class LeaderForwarder:
             shard = pending.route.shard
             is_overdue = pending.sent_ms is None or now_ms - pending.sent_ms >= RESEND_INTERVAL_MS
             if is_overdue and pending.call_id in self._pending and not self._locator.is_leading(shard):
+                self._locator.query(shard)
                 if pending.sent_ms is not None:
                     pending.refusal = ""
-                self._locator.query(shard)
+                    if now_ms - pending.sent_ms < pending.resend_after_ms:
+                        continue
+                    pending.resend_after_ms *= 2
                 self._reroute(pending)
                 self._send(pending)
 

@@ -41,6 +41,24 @@ class Router:
             listener(0)
 
 
+@pytest.mark.parametrize("round_trip_s", [0.8, 1.5, 3])
+def test_call_succeeds_if_the_round_trip_to_the_leader_exceeds_the_resend_interval(round_trip_s: float) -> None:
+    async def scenario() -> None:
+        router: Any = Router()
+        forwarder, results = LeaderForwarder(router, router, router), list[RequestResult]()
+        router.is_leading = lambda _: False
+        router.send = lambda _, request: asyncio.get_running_loop().call_later(
+            round_trip_s, forwarder.on_response, ForwardResponse(request.call_id, b"1", None, 0, request.attempt)
+        )
+        forwarder.submit(APPLES, Call("add", b"{}", "request-id"), 10, results.append)
+        while not results:
+            await asyncio.sleep(0.05)
+            forwarder.tick(router.now_ms())
+        assert results[0].problem is None
+
+    on_simulated_loop(scenario)
+
+
 def test_call_with_an_unanswered_attempt_has_an_unknown_outcome() -> None:
     """One of two attempts may have been executed, however often the other one is reported to have failed."""
 
