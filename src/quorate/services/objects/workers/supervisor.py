@@ -283,9 +283,9 @@ class WorkerProcess:
         """Run one process until it ends.  Return the failure, if it failed, and the work that it was executing."""
         self._has_loaded = self._restart_requested = self.is_stuck = False
         self._in_flight.clear()
-        pipe = WorkerPipe(FromWorker, self._on_pipe_message, lambda: None)
-        process = await self._spawn(self._options, pipe)
-        self._pipe, self._process = pipe, process
+        # The `Catalogue` can arrive before `spawn` returns, and the schemas that answer it must not be dropped.
+        pipe = self._pipe = WorkerPipe(FromWorker, self._on_pipe_message, lambda: None)
+        process = self._process = await self._spawn(self._options, pipe)
         try:
             return await self._supervise(process), process.read_progress()[1]
         finally:

@@ -15,9 +15,11 @@ from quorate.lab.simulation.runtime.scheduler import Simulation
 from quorate.lab.simulation.workloads.objects.worker_process import ProcessBehavior, current_process, simulated_worker
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
+from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.services.common.table import Row
 from quorate.services.objects.workers import pool
 from quorate.services.objects.workers.client import WorkerClient
+from quorate.services.objects.workers.supervisor import ChildProcess, Spawn, WorkerOptions
 
 EXECUTIONS: list[str] = []
 
@@ -116,4 +118,22 @@ def test_other_methods_move_to_the_second_process() -> None:
         assert not slow.done()
         await slow
 
+    simulate(scenario)
+
+
+def test_worker_that_loads_before_its_start_returns_receives_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without its first message, the schemas, a worker would write states that nodes with older code misread."""
+
+    def create_with_late_spawn(options: WorkerOptions, spawn: Spawn) -> pool.WorkerPair:
+        async def spawn_and_stall(options: WorkerOptions, pipe: WorkerPipe) -> ChildProcess:
+            process = await spawn(options, pipe)
+            await asyncio.sleep(0.5)
+            return process
+
+        return pool.WorkerPair(options, spawn_and_stall)
+
+    async def scenario(node: FakeNode) -> None:
+        await asyncio.wait_for(node.call("ann"), 5)
+
+    monkeypatch.setattr(f"{simulated_worker.__module__}.WorkerPair", create_with_late_spawn)
     simulate(scenario)
