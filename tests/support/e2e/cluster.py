@@ -354,11 +354,13 @@ class Cluster:
         return newest if newest is not None and newest["version"] else None
 
     def wait_until_joined(self, number: int) -> None:
-        """Wait until the cluster has recorded the incarnation of an added node, which is required before promotion."""
+        """Wait until every group has recorded the incarnation of an added node, which the next change requires."""
 
         def check() -> bool:
             members = self.members()
-            return members is not None and any(m["node"] == number and m["incarnation"] for m in members["members"])
+            if members is None or members["pending_groups"]:
+                return False
+            return any(m["node"] == number and m["incarnation"] for m in members["members"])
 
         eventually(check, f"node {number} has joined")
 

@@ -20,7 +20,6 @@ def test_probes_share_one_measurement_without_statistics(monkeypatch: pytest.Mon
     group, reporter = cluster.nodes[node].groups()[0], cluster.nodes[node]._reporter
     monkeypatch.setattr(status, "find_conditions", measure := Mock(wraps=find_conditions))
     monkeypatch.setattr(group.store, "stats", stats := Mock(return_value={}))
-    monkeypatch.setattr(group.frontend, "stats", stats)
     assert not any(reporter.unready_reason("zookeeper") for _ in range(100))
     assert (measure.call_count, stats.call_count) == (1, 0)
 

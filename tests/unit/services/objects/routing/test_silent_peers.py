@@ -103,7 +103,7 @@ def test_session_reads_wait_only_once_for_a_lagging_replica_in_their_zone(monkey
         assert not cluster.run(0, router.call(cell, "count", b"{}", read_options=session)).problem
 
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.shard(3, shard).group, "read", lambda *_: None)  # It never reaches the client's token.
+        patch.setattr(cluster.frontend(3).client, "on_request", lambda *_: None)  # A lagging replica does not respond.
         read()
         with within(cluster, 0.4):
             for _ in range(3):
