@@ -71,6 +71,8 @@ class SchemaRegistrar:
         self._attempt: tuple[int, Retirement] | None = None
         """The retirement that the running task has proposed, and the version that the registry would then have."""
         self._tasks: Final = BackgroundTasks()
+        self._was_recorded = False
+        """Whether this process has seen a record of the schema that its node runs, or ran before a restart."""
         self._is_stopped = False
         worker.on_loaded = self._on_loaded
 
@@ -176,6 +178,7 @@ class SchemaRegistrar:
         if registry is None or registry is self._registry or self._is_stopped:
             return
         previous, self._registry = self._registry, registry
+        self._was_recorded |= self._host.node_id in registry.members
         if (registry.records, registry.unconfirmed) != (previous.records, previous.unconfirmed):
             self._schemas += [parse_schema(record.json) for record in registry.records[len(self._schemas) :]]
             self._compared = None
@@ -231,6 +234,15 @@ class SchemaRegistrar:
             schema
         )
 
+    def _is_joining_rollout(self, schema: Schema) -> bool:
+        """Return whether this node is new, and has the older schema of a rollout in progress.
+
+        That is not a rollback. The node shares the number of the members that have yet to get the newer code.
+        """
+        running, number = self._registry.members.values(), self._registry.number_of(schema.digest)
+        is_superseded = any(self._registry.number_of(digest) > number for digest in running)
+        return not self._was_recorded and schema.digest in running and is_superseded
+
     # --- changes of the registry -----------------------------------------------------------------------
 
     async def _register(self, schema: Schema) -> None:
@@ -256,6 +268,8 @@ class SchemaRegistrar:
         run = RunSchema(host.node_id, schema.digest, "" if self._is_usable(schema) else schema.to_json())
         if registry.retirement is not None:
             await host.change_schemas(registry.version, SetRetirement(None))  # An earlier attempt has failed.
+        elif self._is_joining_rollout(schema):
+            await host.change_schemas(registry.version, RunSchema(host.node_id, schema.digest))
         elif not conflicts:
             await host.change_schemas(registry.version, run)
         elif host.node_id in registry.members:

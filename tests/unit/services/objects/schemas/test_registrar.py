@@ -60,7 +60,8 @@ def load(source: str) -> UserCode:
 class Deployment(Cluster):
     """A cluster in which each node can be restarted with other code."""
 
-    def __init__(self, node_count: int = 3, source: str = FIRST) -> None:
+    def __init__(self, node_count: int = 3, source: str = FIRST, unregistered: int | None = None) -> None:
+        """The node `unregistered` does not register its schema until it is restarted."""
         self.sources = dict.fromkeys(range(node_count), source)
 
         def create_router(host: RouterHost, config: FrontendConfig) -> Router:
@@ -72,6 +73,9 @@ class Deployment(Cluster):
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         for node in range(node_count):
             self.boot(node)
+        if unregistered is not None:
+            self.wait_until(lambda: unregistered in self.nodes.nodes and self.nodes.nodes[unregistered].routers())
+            self.frontend(unregistered).schemas.stop()
         self.wait_for_acceptance(*self.sources)
 
     def wait_for_acceptance(self, *nodes: int) -> None:
@@ -167,6 +171,16 @@ def test_only_one_of_two_concurrent_rollouts_is_accepted(addition: str) -> None:
     assert {cluster.status(0).number, cluster.status(1).number} == {2, None}
     stale = ChangeSchemas(cluster.registry().group, cluster.registry().version - 1, RunSchema(0, "other", "{}"))
     assert cluster.nodes.nodes[0].members.execute(stale).problem is not None
+
+
+@pytest.mark.integration
+def test_new_member_with_the_older_code_does_not_reverse_a_rollout() -> None:
+    cluster = Deployment(unregistered=2)
+    assert [*cluster.registry().members] == [0, 1]
+    assert cluster.deploy(WITH_NOTE, 0) == [2]
+    assert cluster.deploy(FIRST, 2) == [1]
+    assert [each.nodes for each in cluster.status(0).registered] == [(1, 2), (0,)]
+    cluster.call(2, "annotate")
 
 
 @pytest.mark.integration
