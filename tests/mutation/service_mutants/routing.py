@@ -23,6 +23,14 @@ MUTANTS: Final = (
         "test_eventual_writes_and_weak_reads_use_the_replica_in_their_zone",
     ),
     _mutant(
+        "eventual_write_prefers_slow_replica",
+        "Availability: a node keeps forwarding eventual writes to a slow replica",
+        "services.objects.eventual.slow_replicas",
+        "self._slow.add(node)",
+        "pass",
+        "test_eventual_writes_avoid_a_slow_replica_until_it_recovers",
+    ),
+    _mutant(
         "weak_read_ignores_zones",
         "Zones: a weak read goes to the replica that responded last",
         "services.objects.routing.shard_client",

@@ -50,6 +50,7 @@ from quorate.services.objects.eventual.requests import (
     not_executed,
     outcome_unknown,
 )
+from quorate.services.objects.eventual.slow_replicas import SlowReplicas
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.transfer import LogFullError, Transfer
 from quorate.services.objects.eventual.writer import Writer
@@ -82,6 +83,7 @@ class Coordinator:
         monitor = self._monitor = ReplicationMonitor(host, table, placement)
         writer = self._writer = Writer(host, table, peers, monitor)
         self._tasks: Final = BackgroundTasks()
+        self._slow_replicas: Final = SlowReplicas(peers, self._tasks)
         self._queues: Final = CallQueues(host, table, placement, writer, monitor, worker, self._is_over_quota)
         self._transfer: Final = Transfer(table, writer, peers)
         self.quorums: Final = Quorums(host, table, placement, self._transfer, peers, monitor)
@@ -237,11 +239,9 @@ class Coordinator:
         self, request: Forward, slots: ReplicatedRange, rounds: Rounds, read_timeout_s: float, deadline_s: float
     ) -> EventualResult | None:
         """Try the other replicas until one may have executed a request. Return None if none has even refused it."""
-        # Prefer a reachable replica, then this node's zone, and then the same replica for a slot, so that a client
-        # usually sees its own writes even without a token.
-        first, refusal = key_slot(request.target.key) % max(len(slots.peers), 1), None
-        nodes = sorted(slots.peers[first:] + slots.peers[:first], key=slots.view.learners.__contains__)
-        for node in sorted(own_zone_first(self._host, nodes), key=self._host.is_reachable, reverse=True):
+        self._slow_replicas.probe(slots.peers, object_key(request.target))
+        refusal = None
+        for node in self._preferred_replicas(slots, key_slot(request.target.key)):
             timeout_s = deadline_s - asyncio.get_running_loop().time()
             if not self.peers.may_respond(node) or timeout_s < MIN_FORWARDED_FRACTION * request.options.timeout_s:
                 continue
@@ -260,6 +260,19 @@ class Coordinator:
             else:
                 return response.result
         return refusal
+
+    def _preferred_replicas(self, slots: ReplicatedRange, slot: int) -> list[NodeId]:
+        """Return the other replicas in the order in which to try them.
+
+        Those that are reachable and not slow come first, and among them those in this node's zone. The rest of the
+        order depends only on the slot, so that a client usually sees its own writes even without a token.
+        """
+        first = slot % max(len(slots.peers), 1)
+        nodes = sorted(slots.peers[first:] + slots.peers[:first], key=slots.view.learners.__contains__)
+        return sorted(
+            own_zone_first(self._host, nodes),
+            key=lambda node: (not self._host.is_reachable(node), node in self._slow_replicas),
+        )
 
     # --- messages from other nodes -----------------------------------------------------------
 

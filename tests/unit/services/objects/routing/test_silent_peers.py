@@ -88,6 +88,31 @@ def test_eventual_writes_and_weak_reads_use_the_replica_in_their_zone(monkeypatc
         assert not cluster.run(0, router.call(ObjectName("cell", keys[0]), "count", b"{}", read_options=weak)).problem
 
 
+def test_eventual_writes_avoid_a_slow_replica_until_it_recovers() -> None:
+    cluster = EventualCluster(4)
+    cluster.sleep(1)
+    cluster.reshard(2, 3)
+    cluster.wait_until(lambda: all(len(cluster.replicas(shard)) == 3 for shard in range(2)) and cluster.has_caught_up())
+    [origin] = {0, 1, 2, 3} - cluster.replicas(1).keys()
+    keys = [key for key in map(str, range(32)) if cluster.frontend(origin).locator.owner(key_slot(key)) == 1]
+    slow = max(cluster.replicas(1))
+    links = [cluster.simulation.network.link(*map(node_host, pair)) for pair in ((origin, slow), (slow, origin))]
+
+    def count_delayed_writes(delay_s: float) -> int:
+        for link in links:
+            link.delay_s = delay_s, delay_s
+        count = 0
+        for key in keys * 2:
+            cluster.sleep(0.1)
+            start_s = cluster.simulation.now_s
+            cluster.write(origin, key, "view", replicas=Replicas.QUORUM)
+            count += cluster.simulation.now_s - start_s > 2 * delay_s
+        return count
+
+    assert count_delayed_writes(0.4) <= 1
+    assert count_delayed_writes(0.1) > 1, "the replica is used again"
+
+
 def test_session_reads_wait_only_once_for_a_lagging_replica_in_their_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedCluster, "_placement", lambda _, node: PlacementConfig(zone=ZONES[node]))
     cluster = Cluster(node_count=4)
