@@ -19,9 +19,13 @@ def test_probes_share_one_measurement_without_statistics(monkeypatch: pytest.Mon
     cluster.pass_time(1)
     group, reporter = cluster.nodes[node].groups()[0], cluster.nodes[node]._reporter
     monkeypatch.setattr(status, "find_conditions", measure := Mock(wraps=find_conditions))
-    monkeypatch.setattr(group.store, "stats", stats := Mock(return_value={}))
     assert not any(reporter.unready_reason("zookeeper") for _ in range(100))
-    assert (measure.call_count, stats.call_count) == (1, 0)
+    assert measure.call_count == 1
+    [measured], complete = measure.call_args.args[0].groups, group.describe()
+    assert complete.store and complete.frontend and not measured.store and not measured.frontend
+    cluster.pass_time(0.11)
+    measure.reset_mock()
+    assert reporter.unready_reason("zookeeper") is None and measure.call_count == 1
 
     monkeypatch.setattr(reporter._monitor.stall_detector, "is_disk_hung", is_hung := Mock(return_value=True))
     cluster.pass_time(0.11)
