@@ -222,7 +222,8 @@ class SchemaRegistrar:
             if self.number:
                 _log.info("the object code runs as schema %d", self.number)
             self._worker.resume(catalogue)
-        if not is_recorded and registry.retirement is None and registry is self._host.schema_registry():
+        must_register = not is_recorded or self._is_rollout_abandoned(schema)
+        if must_register and registry.retirement is None and registry is self._host.schema_registry():
             self._tasks.spawn(self._register(schema))
 
     def _is_usable(self, schema: Schema) -> bool:
@@ -242,6 +243,14 @@ class SchemaRegistrar:
         running, number = self._registry.members.values(), self._registry.number_of(schema.digest)
         is_superseded = any(self._registry.number_of(digest) > number for digest in running)
         return not self._was_recorded and schema.digest in running and is_superseded
+
+    def _is_rollout_abandoned(self, schema: Schema) -> bool:
+        """Return whether the last member with a later schema has left, and this schema can read what it has written.
+
+        The schema then needs a new number, as in any other rollback.
+        """
+        is_superseded = self.number < len(self._registry.records)
+        return is_superseded and not self._newer_members() and not self._conflicts(schema)
 
     # --- changes of the registry -----------------------------------------------------------------------
 

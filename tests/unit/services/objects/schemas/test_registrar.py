@@ -230,6 +230,33 @@ def test_rollback_without_conflicts_can_read_the_tasks_of_the_newer_schema() -> 
 
 
 @pytest.mark.integration
+def test_replacing_the_only_member_with_the_newer_code_is_a_rollback() -> None:
+    first = FIRST.replace("add(self)", "add(self, weight: float = 1)")
+    cluster = Deployment(4, first, unregistered=3)
+    cluster.deploy(first.replace("float", "int | float"), 0)
+    leader = cluster.leader
+    if leader != 0:
+        transfer = cluster.nodes.nodes[leader].leader_transfer.transfer
+        assert cluster.run(leader, transfer(cluster.shard(leader).group, "request", "a test", 0)) is None
+    cluster.call(0, "add_later")
+    assert cluster.deploy(first, 3) == [1]
+    cluster.nodes.kill(0)
+    cluster.sleep(2)
+    frontend = cluster.nodes.nodes[1].cluster_frontend
+    assert frontend is not None
+
+    async def remove() -> None:
+        assert (await frontend.submit(Remove(0, 0))).problem is None
+
+    cluster.run(1, remove())
+    cluster.sleep(2)
+    tasks = cluster.shard(1).store.tasks
+    [task] = map(tasks.find, tasks.rows.keys(b"", None, 2))
+    assert task is not None and task.spec.schema == 2
+    assert [cluster.status(node).number for node in (1, 2, 3)] == [3, 3, 3], "no worker can read the task"
+
+
+@pytest.mark.integration
 def test_schema_is_retired_once_it_has_no_data_and_no_member() -> None:
     cluster = Deployment(4)
     cluster.call(0, "add")
