@@ -286,7 +286,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.TransferRequest(target=1),
     replication_messages.ShardReport(terms={1: 2}, is_full=True, can_lead=False),
     replication_messages.BalanceLeader(group=1, term=2, target=3),
-    replication_messages.NodeHeartbeat(True, False, (1,), (2,), (3,)),
+    replication_messages.NodeHeartbeat(True, False, (1,), (2,), (3,), ("etcd",)),
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),
     replication_messages.BackupRequest(cut_id=1, group=2, step=replication_messages.BackupStep.READ, offset=3),

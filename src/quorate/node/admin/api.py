@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from quorate.net.peer.handshake import Handshake, LocalIdentity
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.config.config import NodeConfig
+from quorate.node.leaders.placement import LeaderPlacement
 from quorate.node.leaders.transfer import LeaderTransfer
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
@@ -29,6 +30,7 @@ class AdministeredNode(Protocol):
     cluster_frontend: ClusterFrontend | None
     handshake: Handshake
     peer_status: PeerTracker
+    leader_placement: LeaderPlacement
     leader_transfer: LeaderTransfer
     snapshotter: Snapshotter
     backup_coordinator: BackupCoordinator

@@ -252,10 +252,11 @@ class ServiceOperations:
             self._node.spawn(self._transfer_to_serving_voters(groups), "leader-transfer")
 
     async def _transfer_to_serving_voters(self, groups: list[ReplicatedGroup]) -> None:
-        """Transfer each group to a voter that serves it. If there is none, a new leader would not help."""
+        """Transfer each group to the best voter that serves it. If there is none, a new leader would not help."""
         reports = await self.collect_reports()
         for group in groups:
-            for voter in group.replica.configuration().voters:
+            rank = partial(self._node.leader_placement.rank, group)
+            for voter in sorted(group.replica.configuration().voters, key=rank, reverse=True):
                 if (report := reports.get(voter)) is not None and group.group_id in report.serving:
                     reason = f"this node cannot serve {group.service_name}"
                     if await self._node.leader_transfer.transfer(group, "code", reason, voter) is None:

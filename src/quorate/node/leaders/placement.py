@@ -2,7 +2,7 @@
 
 In order of priority, a leader should
 
-1. be in the healthy core (see `core`), and reach as many members as possible;
+1. be in the healthy core (see `core`), be able to serve the group's service, and reach as many members as possible;
 2. be in the preferred leader zone;
 3. lead no more shards than the other nodes (see `services.membership.leader_balance`).
 
@@ -123,6 +123,8 @@ class LeaderPlacement:
         self._ranked_versions: tuple[int, ...] = ()
         self._ranks: dict[NodeId, tuple[bool, int]] = {}
         """For this node and each peer that it reaches: whether it is in the core, and how many members it reaches."""
+        self._failing_services: dict[NodeId, tuple[str, ...]] = {}
+        """The services that each reachable peer cannot serve."""
         self._broken_since_ms: int | None = None
         self._has_found_better_node = False
         """Whether the current break has called for a move."""
@@ -141,6 +143,7 @@ class LeaderPlacement:
 
     def tick(self, now_ms: int) -> None:
         """Announce this node's best core and, if it has a broken link, pass its leaderships to better nodes."""
+        self._connectivity.failing_services = tuple(self._service_problems())
         self._update_ranks()
         if not any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):
             if self._has_found_better_node and self._is_break_short(now_ms):
@@ -175,24 +178,30 @@ class LeaderPlacement:
         announced = {report.outside_core for node, report in reports.items() if node != self._node_id}
         core = best_core([own_core, *map(members.difference, announced)], voter_sets)
         ranks = {node: (node in core, len(members.difference(report.unreachable))) for node, report in reports.items()}
-        if ranks != self._ranks:
-            self._ranks, self._retry_holds = ranks, {}
+        failing = {node: report.failing_services for node, report in reports.items() if node != self._node_id}
+        if (ranks, failing) != (self._ranks, self._failing_services):
+            self._ranks, self._failing_services, self._retry_holds = ranks, failing, {}
+
+    def rank(self, group: ReplicatedGroup, node: NodeId) -> tuple[bool, bool, int]:
+        """Return a value that is greater for a node that is a better leader of the group by the first rule.
+
+        A node that cannot serve the group passes the leadership on, so it is useful only as a way into the core.
+        """
+        is_in_core, reached_count = self._ranks.get(node, (False, 0))
+        return is_in_core, group.service_name not in self._failing_services.get(node, ()), reached_count
 
     def _move_to_better_node(self, group: ReplicatedGroup, now_ms: int) -> None:
-        ranks = self._ranks
         hold = self._retry_holds.setdefault(group.group_id, _Hold(2 * CONFIRM_MS, MAX_ABDICATION_MS))
-        if now_ms < hold.until_ms or self._node_id not in ranks:
+        if now_ms < hold.until_ms or self._node_id not in self._ranks:
             return
-        better = [
-            node
-            for node in group.replica.configuration().voters
-            if node in ranks and ranks[node] > ranks[self._node_id] and self._can_take_over(group, node)
-        ]
+        ranks = {node: self.rank(group, node) for node in group.replica.configuration().voters}
+        own_rank = self.rank(group, self._node_id)
+        better = [node for node, rank in ranks.items() if rank > own_rank and self._can_take_over(group, node)]
         self._has_found_better_node |= bool(better)
         if better and not self._is_flapping(now_ms):
             best_rank = max(ranks[node] for node in better)
             best = [node for node in better if ranks[node] == best_rank]
-            # A target whose service is failing hands the leadership back, so later attempts try all of them in turn.
+            # A target with a fault, such as a slow disk, hands the leadership back, so later attempts try each in turn.
             targets = best if hold.count else self._prefer_zone(best)
             target = targets[((group.shard or 0) + hold.count) % len(targets)]
             hold.start(now_ms)

@@ -65,6 +65,8 @@ class Connectivity:
         self._unheard_intervals: Counter[NodeId] = Counter()
         self.outside_core: tuple[NodeId, ...] = ()
         """The value for `NodeHeartbeat.outside_core`, which `LeaderPlacement` sets."""
+        self.failing_services: tuple[str, ...] = ()
+        """The value for `NodeHeartbeat.failing_services`, which `LeaderPlacement` sets."""
         self.version = 0
         """Increases whenever `reachable` or a peer's report changes."""
         self._unreachable: tuple[NodeId, ...] = ()
@@ -103,8 +105,8 @@ class Connectivity:
         return [node for node in self.missing_links() if node not in down_ms or now_ms - down_ms[node] > REDIAL_MS]
 
     def heartbeat_for(self, peer: NodeId, *, is_slow: bool) -> NodeHeartbeat:
-        hears_peer = peer not in self._silent
-        return NodeHeartbeat(is_slow, hears_peer, self._unreachable, self._cut_off.get(peer, ()), self.outside_core)
+        hears_peer, cut_off = peer not in self._silent, self._cut_off.get(peer, ())
+        return NodeHeartbeat(is_slow, hears_peer, self._unreachable, cut_off, self.outside_core, self.failing_services)
 
     def on_heartbeat(self, peer: NodeId, heartbeat: NodeHeartbeat) -> None:
         if heartbeat != self._heartbeats.get(peer):

@@ -209,6 +209,8 @@ class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", 
     """The peers that the sender reaches, and that report not to reach the recipient."""
     outside_core: tuple[int, ...] = ()
     """The members outside the best healthy core that contains the sender (see `node.leaders.core`)."""
+    failing_services: tuple[str, ...] = ()
+    """The enabled services that the sender cannot serve. It would not keep the leadership of their groups."""
 
 
 class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):

@@ -244,8 +244,29 @@ def test_leader_with_a_broken_link_tries_another_node_if_the_service_fails_on_th
     cluster.assert_stable(3)
 
 
-def test_leadership_that_keeps_coming_back_is_soon_moved_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leadership_does_not_bounce_off_a_better_connected_node_whose_service_fails() -> None:
     cluster = break_link_beside_failing_node(3)
+    cluster.pass_time(3)
+    cluster.assert_stable(8)
+    assert cluster.leader() != 2
+
+
+def test_leadership_enters_the_core_through_a_node_whose_service_fails() -> None:
+    cluster = ZonedCluster(5)
+    cluster.prefer(0)
+    cluster.nodes[2]._group_manager._problems[1] = "zookeeper", "its port is in use"
+    cluster.pass_time(7)
+    for link in [(1, 2), *product((0, 1), (3, 4))]:
+        cluster.partition(*link)
+    cluster.wait_for(lambda: cluster.leader() in (3, 4) or None, 6)
+    cluster.pass_time(2)  # The nodes outside the core learn the new term late.
+    cluster.assert_stable(3)
+
+
+def test_leadership_that_keeps_coming_back_is_soon_moved_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = ZonedCluster()
+    cluster.prefer(1)
+    cluster.partition(0, 1)
     monkeypatch.setattr(placement.LeaderPlacement, "_transfer", transfer := Mock())
     cluster.pass_time(2)
     node = cluster.nodes[1]
