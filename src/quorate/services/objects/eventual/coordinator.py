@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -261,7 +261,7 @@ class Coordinator:
                 return response.result
         return refusal
 
-    def _preferred_replicas(self, slots: ReplicatedRange, slot: int) -> list[NodeId]:
+    def _preferred_replicas(self, slots: ReplicatedRange, slot: int) -> Sequence[NodeId]:
         """Return the other replicas in the order in which to try them.
 
         Those that are reachable and not slow come first, and among them those in this node's zone. The rest of the
