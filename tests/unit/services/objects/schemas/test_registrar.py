@@ -236,8 +236,9 @@ def test_replacing_the_only_member_with_the_newer_code_is_a_rollback() -> None:
     cluster.deploy(first.replace("float", "int | float"), 0)
     leader = cluster.leader
     if leader != 0:
-        transfer = cluster.nodes.nodes[leader].leader_transfer.transfer
-        assert cluster.run(leader, transfer(cluster.shard(leader).group, "request", "a test", 0)) is None
+        node = cluster.nodes.nodes[leader]
+        [group] = (each for each in node.groups() if each.shard is not None)
+        assert cluster.run(leader, node.leader_transfer.transfer(group, "request", "a test", 0)) is None
     cluster.call(0, "add_later")
     assert cluster.deploy(first, 3) == [1]
     cluster.nodes.kill(0)
