@@ -244,6 +244,18 @@ def test_leader_with_a_broken_link_tries_another_node_if_the_service_fails_on_th
     cluster.assert_stable(3)
 
 
+def test_leader_with_a_broken_link_tries_another_node_if_the_first_hands_the_leadership_back() -> None:
+    cluster = ZonedCluster(4)
+    cluster.prefer(1)
+    cluster.simulation.run(cluster.machine(1), cluster.nodes[1].shard_operations.set_leader_zone(""))
+    cluster.pass_time(5)
+    cluster.partition(0, 1)
+    cluster.wait_for_leaders({2}, 3)
+    node = cluster.nodes[2]
+    cluster.simulation.run(cluster.machine(2), node.leader_transfer.transfer(node.groups()[0], "disk", "a test", 1))
+    cluster.wait_for(lambda: cluster.leader() == 3 or None, 3)
+
+
 def test_leadership_does_not_bounce_off_a_better_connected_node_whose_service_fails() -> None:
     cluster = break_link_beside_failing_node(3)
     cluster.pass_time(3)
