@@ -252,6 +252,10 @@ class Router(Protocol):
         """Return whether nothing needs a punctual `tick`."""
         ...
 
+    def gives_up_leadership(self) -> bool:
+        """Return whether this node would pass a shard's leadership on as soon as it had requests to execute."""
+        ...
+
     def can_lead(self) -> bool:
         """Return whether this node could execute requests as a leader. Otherwise balancing sends it no leadership."""
         ...

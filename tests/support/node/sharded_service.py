@@ -67,6 +67,9 @@ class RecordingRouter(NoFrontend):
         for record in self.local_state.snapshot():
             yield record
 
+    def gives_up_leadership(self) -> bool:
+        return False
+
     def can_lead(self) -> bool:
         return True
 

@@ -64,6 +64,9 @@ class _HostedRouter(Protocol):
     @property
     def router(self) -> Router: ...
 
+    @property
+    def service_name(self) -> str: ...
+
 
 class PlacedNode(Protocol):
     """The parts of a node that its `LeaderPlacement` uses."""
@@ -143,7 +146,8 @@ class LeaderPlacement:
 
     def tick(self, now_ms: int) -> None:
         """Announce this node's best core and, if it has a broken link, pass its leaderships to better nodes."""
-        self._connectivity.failing_services = tuple(self._service_problems())
+        without_code = [hosted.service_name for hosted in self._node.routers() if hosted.router.gives_up_leadership()]
+        self._connectivity.failing_services = (*self._service_problems(), *without_code)
         self._update_ranks()
         if not any(peer in self._store.members for peer in self._connectivity.broken_links(now_ms)):
             if self._has_found_better_node and self._is_break_short(now_ms):

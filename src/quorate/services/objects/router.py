@@ -537,6 +537,10 @@ class ObjectsRouter:
         is_busy = self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count()
         return not is_busy and self.eventual.is_idle()
 
+    def gives_up_leadership(self) -> bool:
+        # A leader whose code is refused stays, because it lets other nodes run the requests.
+        return self._worker.catalogue is None or self._worker.is_failing()
+
     def can_lead(self) -> bool:
         return self.catalogue is not None and not self._worker.is_failing()
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 import quorate
-from quorate.lab.simulation.harness.cluster import SimulatedCluster
+from quorate.lab.simulation.harness.cluster import SimulatedCluster, node_host
 from quorate.lab.simulation.runtime.gc_control import isolated_run
 from quorate.node.config.config import PlacementConfig
 from quorate.objects.model.loader import UserCode
-from tests.support.objects_cluster import Cluster
+from tests.support.objects_cluster import APPLES, Cluster
 
 pytestmark = pytest.mark.integration
 
@@ -43,3 +43,22 @@ def test_node_of_the_preferred_zone_leads_only_with_usable_code(fault: str, monk
         assert cluster.leader == leader
         deploy("items")
         cluster.wait_until(lambda: cluster.leader == node, 10)
+
+
+def test_leadership_does_not_bounce_off_a_better_connected_node_without_code() -> None:
+    with isolated_run():
+        cluster = Cluster()
+        cluster.sleep(7)  # Just after the start, an unreachable node may still be connecting.
+        leader = cluster.leader
+        other, without_code = sorted({0, 1, 2} - {leader})
+        cluster.frontend(without_code)._worker.catalogue = None
+        for source, target in (leader, other), (other, leader):
+            cluster.simulation.network.cut(node_host(source), node_host(target))
+
+        def call_for_a_while() -> int:
+            for _ in range(20):
+                cluster.run(without_code, cluster.frontend(without_code).call(APPLES, "add", b'{"n": 1}'))
+                cluster.sleep(0.2)
+            return cluster.shard(without_code).group.leadership.term
+
+        assert call_for_a_while() == call_for_a_while()
