@@ -347,7 +347,10 @@ class Failover(Generic[N]):
         previous, node.health, node.problem = node.health, health, problem
         node.is_confirmed = is_confirmed or (node.is_confirmed and health is previous)
         if health is not previous:
-            node.on_served()  # Time that calls spent waiting for an election does not count.
+            # Time that calls spent waiting for an election does not count. A node whose probes just arrive late
+            # alternates between these two states, however, and must not start anew each time.
+            if not (is_confirmed and {previous, health} == {Health.HEALTHY, Health.FAILED}):
+                node.on_served()
             if problem:
                 self._log.info("cannot use %s: %s", node.name, problem)
             if node is self.current:

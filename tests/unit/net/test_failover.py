@@ -21,11 +21,12 @@ class ScriptedNode(Node):
     is_silent = False
     is_sending = False
     has_leader = True
+    probe_s = 0.01
     probes = 0
 
     async def probe(self) -> bool:
         self.probes += 1
-        await asyncio.sleep(1e6 if self.is_silent else 0.01)
+        await asyncio.sleep(1e6 if self.is_silent else self.probe_s)
         return self.has_leader
 
     @property
@@ -66,6 +67,21 @@ def test_cancelled_calls_still_leave_silent_node() -> None:
         for _ in range(40):
             with suppress(TimeoutError, AbandonedError), failover.attempt(first, can_repeat=True):
                 await asyncio.wait_for(asyncio.Event().wait(), 0.05)
+        assert failover.current is not first
+
+    on_simulated_loop(scenario)
+
+
+def test_cancelled_calls_leave_node_whose_probes_arrive_just_too_late() -> None:
+    async def scenario() -> None:
+        failover, first = await connect()
+        for node in failover.nodes:
+            node.probe_s = 1.05 if node is first else 0.4
+        for _ in range(10):
+            started_s = now_s()
+            with suppress(TimeoutError, AbandonedError), failover.attempt(first, can_repeat=True):
+                await asyncio.wait_for(asyncio.Event().wait(), 0.9)
+            failover.report_unserved(first, started_s)
         assert failover.current is not first
 
     on_simulated_loop(scenario)
