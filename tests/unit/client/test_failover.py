@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.errors import ConnectionLoss
 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 from quorate.client.zookeeper.lock import AsyncZnodeElection, AsyncZnodeLock
@@ -300,6 +300,59 @@ def test_znode_lock_survives_a_failover_while_it_creates_its_path() -> None:
         async with ZooKeeperClient(world.addresses, InOrder(0)) as client:
             world.isolate(1)
             assert await AsyncZnodeLock(client, "/a", "test", None).acquire()
+
+    world.run(scenario())
+
+
+async def expect_handover_after_deadline(world: World, holder: AsyncZnodeLock) -> None:
+    """Silence the holder and its node, and check that the holder knows of its loss before another client acquires."""
+    world.isolate(1)
+    async with ZooKeeperClient(world.addresses[1:], Random(1)) as client:
+        await AsyncZnodeLock(client, "/a", "second", None).acquire()
+        assert holder.remaining == 0
+
+
+def test_znode_lock_does_not_count_a_request_as_a_renewal() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses[:1], InOrder(0), 4_000) as client:
+            await asyncio.sleep(1.2)
+            holder = AsyncZnodeLock(client, "/a", "first", None)
+            await holder.acquire()  # The follower has not reported these requests to the leader yet.
+            assert holder.remaining > 2
+            await expect_handover_after_deadline(world, holder)
+
+    world.run(scenario())
+
+
+def test_znode_lock_is_renewed_while_its_client_is_busy() -> None:
+    world = World(1, zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses, InOrder(0), 4_000) as client:
+            holder = AsyncZnodeLock(client, "/a", "first", None)
+            await holder.acquire()
+            for _ in range(5):
+                await asyncio.sleep(1)
+                assert await holder.holders() and holder.remaining > 2
+
+    world.run(scenario())
+
+
+def test_znode_lock_does_not_count_a_rejected_ping_as_a_renewal() -> None:
+    world = World(zookeeper=True)
+
+    async def scenario() -> None:
+        async with ZooKeeperClient(world.addresses[:1], InOrder(0), 4_000) as client:
+            holder = AsyncZnodeLock(client, "/a", "first", None)
+            await holder.acquire()
+            delayed = ZooKeeperClient(world.addresses[1:], InOrder(0), 4_000)  # imitates a delayed connect request
+            delayed.session_id, delayed.password = client.session_id, client.password
+            await delayed.start()
+            delayed.abandon()
+            await client.wait_for(SessionState.CONNECTING)
+            await expect_handover_after_deadline(world, holder)
 
     world.run(scenario())
 

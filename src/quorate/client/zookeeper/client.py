@@ -166,8 +166,8 @@ class ZooKeeperClient:
         self.last_zxid = 0
         self.state = SessionState.CONNECTING
         self.confirmed_at_s: float | None = None
-        """Loop time at which the last acknowledged ping or reconnection was sent. The session lasts one timeout from
-        then.
+        """Loop time at which the last acknowledged ping or handshake was sent. The session lasts one timeout from
+        then. Other replies prove nothing, because a follower sends them before it reports the activity to the leader.
         """
         self.server = ""
         """The `host:port` of the most recent connection."""
@@ -590,8 +590,7 @@ class ZooKeeperClient:
             connection.abort("the session has expired")
             self._terminate(SessionState.EXPIRED, SessionExpired(f"session 0x{self.session_id:x}"))
             return None
-        if self.session_id:
-            self._on_session_confirmed(started_s)  # A reconnection restarts the session's timeout, as a ping does.
+        self._on_session_confirmed(started_s)  # A handshake restarts the session's timeout, as a ping does.
         self.session_id = response.session_id
         self.password = response.password
         self.timeout_ms = response.timeout_ms
@@ -651,8 +650,8 @@ class ZooKeeperClient:
     async def _ping_until_lost(self, connection: ZooKeeperConnection) -> None:
         """Keep the connection alive until it is lost.
 
-        Send a ping after a third of the session timeout without a request, and abort after two thirds without any data
-        from the server.
+        Send a ping every third of the session timeout, even between requests, because only pings advance
+        `confirmed_at_s`. Abort after two thirds without any data from the server.
         """
         loop = asyncio.get_running_loop()
         ping_interval_s = self.timeout_ms / 3000
@@ -662,10 +661,10 @@ class ZooKeeperClient:
                 connection.abort(f"the server was silent for {2 * ping_interval_s:.3f} s")
                 await asyncio.wait([connection.lost])
                 return
-            if now - connection.last_sent_s >= ping_interval_s:
+            if now - connection.last_ping_s >= ping_interval_s:
                 connection.ping()
             wait_s = (
-                min(connection.last_sent_s + ping_interval_s, connection.last_received_s + 2 * ping_interval_s) - now
+                min(connection.last_ping_s + ping_interval_s, connection.last_received_s + 2 * ping_interval_s) - now
             )
             await asyncio.wait([connection.lost], timeout=max(wait_s, 0.001))
 

@@ -84,7 +84,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         """Resolves to the reason when the connection ends."""
         self.is_broken = False
         """Whether the server has violated the protocol."""
-        self.last_sent_s = self.last_received_s = loop.time()
+        self.last_ping_s = self.last_received_s = loop.time()
         self._close_reason = "the server closed the connection"
         self._upload = UploadProgress()
 
@@ -153,7 +153,9 @@ class ZooKeeperConnection(asyncio.Protocol):
             self._on_zxid(zxid)
         if xid == PING_XID:
             if self._ping_times:
-                self._on_session_confirmed(self._ping_times.popleft())
+                sent_s = self._ping_times.popleft()
+                if not code:  # A ping that fails with SESSION_MOVED has renewed nothing.
+                    self._on_session_confirmed(sent_s)
             return
         if not self._in_flight or self._in_flight[0].xid != xid:
             expected = self._in_flight[0].xid if self._in_flight else "none"
@@ -171,11 +173,11 @@ class ZooKeeperConnection(asyncio.Protocol):
 
     def ping(self) -> None:
         self._write(PING_XID, Op.PING, b"")
-        self._ping_times.append(self.last_sent_s)
+        self.last_ping_s = self._loop.time()
+        self._ping_times.append(self.last_ping_s)
 
     def _write(self, xid: int, op: int, record: bytes) -> None:
         assert self._transport is not None
-        self.last_sent_s = self._loop.time()
         self._transport.write(with_length(REQUEST_HEADER.pack(xid, op) + record))
 
     def abort(self, reason: str) -> None:

@@ -66,7 +66,6 @@ class AsyncZnodeLock:
         self._node_prefix = f"{client.unique_name()}{LOCK_MARKER}"
         """A unique name prefix, by which the lock finds its znode if the reply to the create request is lost."""
         self._node_name = ""
-        self._confirmed_at_s = 0.0
         self._callbacks: list[Callable[[], object]] = []
         self._is_lost = False
         self._loss_watcher: asyncio.Task[None] | None = None
@@ -83,8 +82,7 @@ class AsyncZnodeLock:
         """Seconds for which the session stays valid even if no server responds again, or 0 if the lock is not held."""
         if not self.token or self._is_lost or self._client.state in (SessionState.EXPIRED, SessionState.CLOSED):
             return 0.0
-        confirmed_at_s = max(self._confirmed_at_s, self._client.confirmed_at_s or 0.0)
-        expires_at_s = confirmed_at_s + self._client.timeout_ms / 1000 * (1 - CLOCK_MARGIN)
+        expires_at_s = (self._client.confirmed_at_s or 0.0) + self._client.timeout_ms / 1000 * (1 - CLOCK_MARGIN)
         return max(expires_at_s - asyncio.get_running_loop().time(), 0.0)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
@@ -123,8 +121,6 @@ class AsyncZnodeLock:
         while not self._node_name:
             with contextlib.suppress(ConnectionLoss):
                 await ensure_path(self._client, self._path)
-                # The following request renews the session, so it lasts at least one timeout from now.
-                self._confirmed_at_s = asyncio.get_running_loop().time()
                 self._node_name = next(
                     (name for name in await self._list_queue() if name.startswith(self._node_prefix)), ""
                 )
