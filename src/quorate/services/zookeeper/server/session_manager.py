@@ -30,7 +30,9 @@ LOG: Final = logging.getLogger("quorate.zookeeper")
 MAX_EXPIRIES_PER_TICK: Final = 200
 CHECK_INTERVAL_MS: Final = 500
 REPEAT_ATTACH_WITHIN_MS: Final = 500
-"""An attach that fails later is not repeated. A partition may hide that its client has moved to another node."""
+"""For this long after a connect request has arrived, its attach may use a newer epoch than the node knew then. Later,
+a partition may hide that the client has moved to another node.
+"""
 
 SESSIONS_PER_CONNECTION: Final = 2
 """The session limit is this multiple of the connection limit, to allow for sessions whose clients have disconnected."""
@@ -172,12 +174,19 @@ class SessionManager:
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         """Handle a connect request. The response is sent once this node has applied the session's command."""
+        epoch, now_ms = self._epoch_of(request.session_id), self._group.now_ms()
         if request.last_zxid_seen > self._store.zxid:
-            self._group.read_index(partial(self._open_after_read_index, connection, request))
+            self._group.read_index(partial(self._open_after_read_index, connection, request, epoch, now_ms))
         else:
-            self._propose_session(connection, request)
+            self._propose_session(connection, request, epoch, now_ms)
 
-    def _open_after_read_index(self, connection: Connection, request: ConnectRequest, is_confirmed: bool) -> None:
+    def _epoch_of(self, session: int) -> int:
+        record = self._store.sessions.get(session)
+        return 0 if record is None else record.epoch
+
+    def _open_after_read_index(
+        self, connection: Connection, request: ConnectRequest, epoch: int, received_ms: int, is_confirmed: bool
+    ) -> None:
         if connection.state is not ConnectionState.OPENING:
             return
         if request.last_zxid_seen > self._store.zxid:
@@ -185,9 +194,11 @@ class SessionManager:
                 "zxid", f"has seen zxid 0x{request.last_zxid_seen:x}, our last zxid is 0x{self._store.zxid:x}"
             )
         else:
-            self._propose_session(connection, request)
+            if self._group.now_ms() - received_ms < REPEAT_ATTACH_WITHIN_MS:
+                epoch = self._epoch_of(request.session_id)  # Later, a new epoch may be that of the client's next node.
+            self._propose_session(connection, request, epoch, received_ms)
 
-    def _propose_session(self, connection: Connection, request: ConnectRequest) -> None:
+    def _propose_session(self, connection: Connection, request: ConnectRequest, epoch: int, received_ms: int) -> None:
         timeout_ms = self.timeouts.negotiate_timeout(request.timeout_ms)
         session, password, node = request.session_id, request.password, self._group.node_id
         if session == 0 and not (self._session_limit.can_open(connection.peer) or self._make_room(connection)):
@@ -199,10 +210,9 @@ class SessionManager:
             password = self._group.random.randrange(0, 1 << 8 * PASSWORD_BYTES).to_bytes(PASSWORD_BYTES, "big")
             command = commands.create_session(session, timeout_ms, password, node)
         else:
-            record = self._store.sessions.get(session)
-            command = commands.attach(session, 0 if record is None else record.epoch, password, timeout_ms, node)
+            command = commands.attach(session, epoch, password, timeout_ms, node)
         self._context.commands.append(command)
-        self._context.waiters.append(PendingConnect(connection, request, session, password, self._group.now_ms()))
+        self._context.waiters.append(PendingConnect(connection, request, session, password, received_ms))
         self._scheduler.wake()
 
     def _make_room(self, connection: Connection) -> bool:
@@ -222,9 +232,9 @@ class SessionManager:
             if not error and not self._store.tree.ephemerals.get(pending.session):
                 self._session_limit.abandoned.add(pending.session, _client_of(connection))
             return
-        if error == ErrorCode.SESSION_MOVED and self._group.now_ms() - pending.proposed_ms < REPEAT_ATTACH_WITHIN_MS:
+        if error == ErrorCode.SESSION_MOVED and self._group.now_ms() - pending.received_ms < REPEAT_ATTACH_WITHIN_MS:
             # This node had an outdated epoch. It knows the current one now, and the client is still waiting here.
-            self._propose_session(connection, pending.request)
+            self._propose_session(connection, pending.request, self._epoch_of(pending.session), pending.received_ms)
             return
         self._connections.finish_handshake(connection)
         if error in (ErrorCode.SESSION_EXPIRED, ErrorCode.AUTH_FAILED):

@@ -24,13 +24,13 @@ class PendingConnect:
     """A ZooKeeper connect request that is waiting for the command that creates or attaches its session."""
 
     def __init__(
-        self, connection: Connection, request: ConnectRequest, session: int, password: bytes, proposed_ms: int
+        self, connection: Connection, request: ConnectRequest, session: int, password: bytes, received_ms: int
     ) -> None:
         self.connection = connection
         self.request = request
         self.session = session
         self.password = password
-        self.proposed_ms = proposed_ms
+        self.received_ms = received_ms
 
 
 class PendingExpiry:

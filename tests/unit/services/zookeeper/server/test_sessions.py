@@ -129,6 +129,28 @@ def test_long_delayed_attach_is_not_repeated_on_a_connection_that_only_seems_ope
     on_simulated_loop(work)
 
 
+def test_attach_that_waited_long_for_a_read_index_does_not_take_the_session() -> None:
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            first = await RawClient.open(cluster.endpoints[0])
+            cluster.hold()
+            abandoned = await RawClient.dial(cluster.endpoints[1])
+            seen_zxid = cluster.nodes[1].store.zxid + 1  # The node is behind the client.
+            abandoned.send_frame(ConnectRequest(seen_zxid, 10_000, first.session, first.password).encode())
+            await asyncio.sleep(1.5)  # The client gives up, but a partition hides that from the node.
+            delayed, cluster.pending_read_indexes = cluster.pending_read_indexes, []
+            assert delayed
+            cluster.release()
+            current = await RawClient.open(cluster.endpoints[0], 10_000, first.session, first.password)
+            cluster.pending_read_indexes += delayed
+            cluster.release()
+            await asyncio.sleep(0.1)
+            assert (await current.call(1, Op.CREATE, Create(b"/a", b"").encode()))[0] == 0
+            assert await abandoned.is_closed(1)
+
+    on_simulated_loop(work)
+
+
 def test_attach_is_repeated_if_the_node_had_an_outdated_epoch() -> None:
     async def work() -> None:
         async with Cluster(2) as cluster:
