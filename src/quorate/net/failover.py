@@ -334,8 +334,8 @@ class Failover(Generic[N]):
 
     def _count_silence(self, node: N, previous_tick_s: float) -> None:
         node.silent_ticks = 0 if node.last_received_s > previous_tick_s else node.silent_ticks + 1
-        # Only a probe clears a failure, so data on other connections must not keep a lost probe in flight.
-        waited_ticks = node.ticks_since_probe if node.health is Health.FAILED else node.silent_ticks
+        # Only a probe clears a problem, so data on other connections must not keep a lost probe in flight.
+        waited_ticks = node.ticks_since_probe if node.problem else node.silent_ticks
         if node.silent_ticks == SILENCE_TICKS:
             self._set_health(node, Health.FAILED, "no response", is_confirmed=True)
         elif waited_ticks >= PROBE_TIMEOUT_TICKS:

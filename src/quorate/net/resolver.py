@@ -41,7 +41,7 @@ async def connect_by_name(
     """Call `connect`, which is like `asyncio.open_connection`, for the first IP address of a host that accepts.
 
     `redials` is how often the caller has looked for a better node behind this name. Each time, another address is
-    tried first, because an isolated node still accepts connections.
+    tried first, because an isolated or hung node still accepts connections.
     """
     host, port = address
     ips = [host] if _is_simulated() else await resolve(host)

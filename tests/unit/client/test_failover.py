@@ -494,6 +494,25 @@ def test_isolated_node_behind_load_balancer_is_left() -> None:
     world.run(scenario())
 
 
+def test_etcd_client_gets_past_a_hung_address_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(1)
+
+    def connect_by_name(connect: Callable[..., Any], address: object, tls: object, redials: int) -> Any:
+        host, port = [f"{CLIENT}:9000", *world.addresses][redials % 2].split(":")
+        return connect(host, int(port))
+
+    async def scenario() -> None:
+        await asyncio.get_running_loop().create_server(asyncio.Protocol, CLIENT, 9000)
+        client = world.client(["db.example:1"])
+        with suppress(quorate.Unavailable):  # A new client gives up early.
+            await client.get("a")
+        await asyncio.sleep(3)
+        assert await client.get("a") is None
+
+    monkeypatch.setattr("quorate.net.grpc.client.channel.connect_by_name", connect_by_name)
+    world.run(scenario())
+
+
 def test_client_backs_off_if_every_node_ends_its_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(1)
 

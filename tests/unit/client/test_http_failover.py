@@ -348,6 +348,53 @@ def test_lost_probe_is_replaced_while_a_watch_receives_events(servers: Servers) 
     servers.run(watch.aclose())
 
 
+@pytest.mark.parametrize("hosts", [("client", HOSTS[1]), (HOSTS[0], "client", HOSTS[1])])
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_client_gets_past_a_hung_address_of_a_name(
+    servers: Servers, hosts: tuple[str, ...], is_busy: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect_by_name(connect: Callable[..., T], address: object, tls: object, redials: int) -> T:
+        return connect(hosts[redials % len(hosts)], 80)
+
+    async def refuse_on_first_node(node: int, path: str, needs_leader: bool) -> tuple[int, object]:
+        if node == 0 and path == "/busy":
+            await asyncio.sleep(0.2)
+            return 500, "no leader"
+        return await respond(node, path, needs_leader)
+
+    async def keep_busy(client: HttpClient) -> None:
+        connection = await client.acquire()
+        while is_busy:
+            await connection.exchange("GET", "/busy", {}, b"")
+
+    async def scenario() -> None:
+        client = ConsulKVClient("consul://db.example:80", random=Random(0))
+        await asyncio.start_server(lambda *streams: hung.append(streams), "client", 80)
+        busy = asyncio.create_task(keep_busy(client._failover.nodes[0].client))
+        await client.get("a")
+        busy.cancel()
+
+    hung: list[object] = []
+    respond, servers.leaderless = servers._respond, {0}
+    monkeypatch.setattr(servers, "_respond", refuse_on_first_node)
+    monkeypatch.setattr("quorate.net.http1.client.connect_by_name", connect_by_name)
+    servers.run(scenario(), within_s=8)
+
+
+def test_client_gets_past_an_address_that_closes_its_connections(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect_by_name(connect: Callable[..., T], address: object, tls: object, redials: int) -> T:
+        return connect(("client", HOSTS[0])[redials % 2], 80)
+
+    monkeypatch.setattr("quorate.net.http1.client.connect_by_name", connect_by_name)
+    servers.run(asyncio.start_server(lambda _, writer: writer.close(), "client", 80))
+    client = ConsulKVClient("consul://db.example:80", random=Random(0))
+    with contextlib.suppress(quorate.Unavailable):  # A new client gives up early.
+        servers.run(client.get("a"))
+    servers.run(client.get("a"))
+
+
 def test_client_ignores_a_leader_that_only_its_peers_reach(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     servers.hint, request = "leader=3", make_request("call")
     assert servers.settle(request) == {3}

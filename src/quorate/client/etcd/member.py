@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from quorate.client.etcd.errors import is_no_leader
 from quorate.client.etcd.watch import REQUIRE_LEADER
-from quorate.net.failover import OUTCOME_WAIT_S, STAGGER_S, Node
+from quorate.net.failover import OUTCOME_WAIT_S, STAGGER_S, Health, Node
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.upload_progress import LARGE_UPLOAD_BYTES
@@ -56,7 +56,9 @@ class Member(Node):
             if self.channel.is_open:
                 self._previous_channel.abort()
                 self._previous_channel = self.channel
-            self.channel = Channel(*self._address, self._tls)
+            if self.health is Health.FAILED:
+                self._redials += 1  # A hung node still accepts connections.
+            self.channel = Channel(*self._address, self._tls, self._redials)
             return await _check(self.channel)
         checks = [asyncio.create_task(_check(self.channel)), asyncio.create_task(self._check_on_second_connection())]
         try:

@@ -69,6 +69,8 @@ class HttpNode(Node):
                 self.client.close_idle()
             elif isinstance(error, OSError):
                 self.probe_failed_at_s = loop.time()
+            if isinstance(error, OSError) or self.health is Health.FAILED:
+                self.client.redials += 1  # A hung node, or a proxy without its node, still accepts connections.
             raise
         # A new connection works where an old one did not, as after a reboot. The other old ones may never recover.
         self._abandon_repeatable(self._probe_lost_at_s)
