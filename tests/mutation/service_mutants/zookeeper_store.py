@@ -210,7 +210,7 @@ Handler = Callable[[bytes, int, Identities, int, int], Result]
         "former_owner_still_writes",
         "FIFO client order: a write sent through the session's previous node is applied after newer requests",
         (Change(_STORE, "elif session.epoch != epoch:", "elif False:"),),
-        check="reads",
+        check=("session order", "reads"),
     ),
     Mutant(
         "version_check_skipped",
