@@ -31,6 +31,14 @@ MUTANTS: Final = (
         "test_eventual_writes_avoid_a_slow_replica_until_it_recovers",
     ),
     _mutant(
+        "slow_replica_keeps_quorum_write",
+        "Availability: a replica tries to gather a quorum until the deadline, although another one could",
+        "services.objects.eventual.coordinator",
+        "asyncio.timeout(gather_limit_s)",
+        "asyncio.timeout(None)",
+        "test_replica_with_slow_links_hands_on_a_quorum_write",
+    ),
+    _mutant(
         "weak_read_ignores_zones",
         "Zones: a weak read goes to the replica that responded last",
         "services.objects.routing.shard_client",

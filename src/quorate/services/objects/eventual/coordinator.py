@@ -64,6 +64,10 @@ FORWARDED_TIME_FRACTION: Final = 0.9
 """The part of the remaining time that a replica gets for a forwarded request, so that its error can arrive in time."""
 MIN_FORWARDED_FRACTION: Final = 0.2
 """A request is not forwarded with less of its time left, because a refusal is more useful than an unknown outcome."""
+MAX_LOCAL_GATHER_S: Final = 2.0
+"""A replica that has not gathered a quorum after this time lets another one try, whose links may be better. By then it
+has noticed a partition, so that it does not forward a write to a silent node.
+"""
 
 
 class Coordinator:
@@ -191,10 +195,11 @@ class Coordinator:
         """Run a request on the first replica that executes it, starting with this node unless that gave a `refusal`."""
         slot, rounds = key_slot(request.target.key), Rounds(deadline_s, self._host.random)
         slots = self._placement.range_of(slot)
+        gather_limit_s = MAX_LOCAL_GATHER_S if request.options.timeout_s > 2 * MAX_LOCAL_GATHER_S else None
         async for timeout_s in rounds:
             result = refusal
             if result is None and self._placement.range_of(slot).is_local:
-                result = await self._coordinate(request, deadline_s)
+                result, gather_limit_s = await self._coordinate(request, deadline_s, gather_limit_s), None
             slots = self._placement.range_of(slot)
             if result is None or _may_run_elsewhere(result):
                 other = await self._forward(request, slots, rounds, timeout_s, deadline_s)
@@ -203,15 +208,28 @@ class Coordinator:
             if result is not None:
                 on_result(result)
                 return
-        reason = f"this node has no replica of shard {slots.shard} and cannot reach one; retry, or use another node"
-        on_result(EventualResult(problem=not_executed(reason)))
+        if slots.is_local:
+            reason = f"too few replicas of shard {slots.shard} responded in time"
+        else:
+            reason = f"this node has no replica of shard {slots.shard} and cannot reach one"
+        on_result(EventualResult(problem=not_executed(f"{reason}; retry, or use another node")))
 
-    async def _coordinate(self, request: Forward, deadline_s: float) -> EventualResult | None:
-        """Run a request on the local replica. Return None if it was not executed because the slot has moved."""
+    async def _coordinate(
+        self, request: Forward, deadline_s: float, gather_limit_s: float | None = None
+    ) -> EventualResult | None:
+        """Run a request on the local replica.
+
+        Return None if it was not executed, because the slot has moved or gathering took longer than `gather_limit_s`.
+        """
         key, options, version = object_key(request.target), request.options, self.table.version
         if options.replicas is Replicas.ONE and self.quorums.is_new_replica(object_slot(key)):
             await self.quorums.consult(key, deadline_s)
-        if (problem := await self.quorums.gather(key, options, deadline_s)) is not None:
+        try:
+            async with asyncio.timeout(gather_limit_s):
+                problem = await self.quorums.gather(key, options, deadline_s)
+        except TimeoutError:
+            return None
+        if problem is not None:
             return EventualResult(problem=problem)
         if not self._placement.range_of(object_slot(key)).is_local:
             return None

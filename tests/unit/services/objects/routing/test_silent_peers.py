@@ -113,6 +113,18 @@ def test_eventual_writes_avoid_a_slow_replica_until_it_recovers() -> None:
     assert count_delayed_writes(0.1) > 1, "the replica is used again"
 
 
+def test_replica_with_slow_links_hands_on_a_quorum_write() -> None:
+    cluster = EventualCluster()
+    cluster.sleep(0.5)
+    slow = cluster.follower
+    for peer in {0, 1, 2} - {slow}:
+        for pair in ((slow, peer), (peer, slow)):
+            cluster.simulation.network.link(*map(node_host, pair)).delay_s = 1.1, 1.1
+    cluster.sleep(5)
+    with within(cluster, 4.5):
+        cluster.write(slow, "cart", "view", replicas=Replicas.QUORUM)
+
+
 def test_session_reads_wait_only_once_for_a_lagging_replica_in_their_zone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedCluster, "_placement", lambda _, node: PlacementConfig(zone=ZONES[node]))
     cluster = Cluster(node_count=4)
