@@ -200,6 +200,7 @@ class Node:
             handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input
         )
         event_log = self.event_log = self._monitor.event_log
+        self.loop_lag = self._monitor.loop_lag
         self.peer_status: PeerTracker = self._build_peer_tracker()
         reporter = self._reporter = self._build_status_reporter()
         if environment.connections is not None:
@@ -514,7 +515,7 @@ class Node:
         if self.handshake.tls is not None:
             self.handshake.tls.credentials.change_callbacks[self._links.reconnect_all] = None
         if self._environment.monitor_loop_lag:
-            self._monitor.loop_lag.start()
+            self.loop_lag.start()
         self._tick()
         if self.config.backup.destination:
             self._backup_task = self.spawn(self._backup_schedule.run(), "backup-schedule")
@@ -565,7 +566,7 @@ class Node:
             await self._transfer_leaderships("stop", "this node is shutting down")
         if self._tick_handle is not None:
             self._tick_handle.cancel()
-        self._monitor.loop_lag.stop()
+        self.loop_lag.stop()
         await self.snapshotter.stop()
         await self._group_manager.stop()
         await self._driver.stop()
@@ -874,8 +875,8 @@ class Node:
 
     def reset_max_stall(self) -> dict[str, Any]:
         """Reset the longest recorded event loop stall, and return a JSON response with its previous value."""
-        max_ms = self._monitor.loop_lag.max_stall_ms
-        self._monitor.loop_lag.reset()
+        max_ms = self.loop_lag.max_stall_ms
+        self.loop_lag.reset()
         return {"event_loop_max_stall_ms": max_ms}
 
     def status(self) -> NodeStatus:

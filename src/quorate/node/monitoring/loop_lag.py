@@ -25,12 +25,16 @@ class LoopLagMonitor:
         """Create a monitor that calls `on_stall(lag_ms)` on the loop after a stall of `STALL_THRESHOLD_MS` or more."""
         self.max_stall_ms = 0.0
         self._on_stall = on_stall
+        self._cpu_clock: Callable[[], float] = time.thread_time
         self._cpu_time_s = 0.0
         """This thread's CPU time when the timer was last scheduled."""
         self._interval_s = INTERVAL_S
         self._timer: asyncio.TimerHandle | None = None
 
-    def start(self) -> None:
+    def start(self, cpu_clock: Callable[[], float] = time.thread_time) -> None:
+        """Start or restart measuring. `cpu_clock` returns the CPU time of the loop's thread, in seconds."""
+        self.stop()
+        self._cpu_clock = cpu_clock
         self._schedule_timer()
 
     def stop(self) -> None:
@@ -42,7 +46,7 @@ class LoopLagMonitor:
 
     def _schedule_timer(self) -> None:
         loop = asyncio.get_running_loop()
-        cpu_time_s = time.thread_time()
+        cpu_time_s = self._cpu_clock()
         is_idle = cpu_time_s - self._cpu_time_s < IDLE_CPU_FRACTION * self._interval_s
         self._cpu_time_s = cpu_time_s
         self._interval_s = IDLE_INTERVAL_S if is_idle else INTERVAL_S

@@ -156,6 +156,7 @@ class OutageFaults:
                 sync_s = random.uniform(0.2, 2.0)
                 self._details.append(f"{node} syncs in up to {sync_s:.1f} s")
                 self._undos.append(world.fault_state.slow_syncs(node, sync_s))
+                self._detect_loop_stalls(node)
             case "hung-disks":
                 self._hang_disk(node)
             case "slow-restart":
@@ -178,6 +179,20 @@ class OutageFaults:
         for link in _both_ways(node_host(node), others):
             factor = delay_s / self._world.simulation.network.link(*link).delay_s[1]
             self._undos.append(self._world.fault_state.delay_packets(*link, factor))
+
+    def _detect_loop_stalls(self, node: int) -> None:
+        """Start the monitor that a real node always runs, because a sync that blocks the event loop is noticed there.
+
+        Its timer would slow down the rest of a simulation.
+        """
+        cluster = self._world.cluster
+        monitor = cluster.nodes[node].loop_lag
+
+        async def start() -> None:
+            monitor.start(cpu_clock=lambda: 0.0)
+
+        self._world.simulation.start(cluster.machine(node), start())
+        self._undos.append(monitor.stop)
 
     def _hang_disk(self, node: int) -> None:
         """Hang a disk until the node restarts. If it is slow first, the node syncs in a thread and keeps responding."""
