@@ -75,5 +75,9 @@ def json_watches_that_are_not_read(target: AttackTarget) -> None:
 
 
 ATTACKS: tuple[Callable[[AttackTarget], None], ...] = (
-    *(json_of_all_keys, json_of_many_elements, json_pipelined_requests, json_in_halves, json_watches_that_are_not_read),
+    json_of_all_keys,
+    json_of_many_elements,
+    json_pipelined_requests,
+    json_in_halves,
+    json_watches_that_are_not_read,
 )

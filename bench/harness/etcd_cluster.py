@@ -133,15 +133,15 @@ class EtcdCluster:
         self._directory = directory
         self._commands = [
             [
-                *(program, "--name", f"bench{i}", "--data-dir", str(directory / f"etcd-{i}")),
-                *("--listen-client-urls", f"{scheme}://{self.endpoints[i]}"),
-                *("--advertise-client-urls", f"{scheme}://{self.endpoints[i]}"),
-                *("--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i]),
-                *("--initial-cluster", members, "--logger", "zap", *options),
+                program, "--name", f"bench{i}", "--data-dir", str(directory / f"etcd-{i}"),
+                "--listen-client-urls", f"{scheme}://{self.endpoints[i]}",
+                "--advertise-client-urls", f"{scheme}://{self.endpoints[i]}",
+                "--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i],
+                "--initial-cluster", members, "--logger", "zap", *options,
                 *(_tls_options(certificates, i) if certificates is not None else ()),
             ]
             for i in range(nodes)
-        ]
+        ]  # fmt: skip
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> EtcdCluster:
@@ -185,9 +185,9 @@ def _tls_options(certificates: Path, node: int) -> list[str]:
     """Return etcd's TLS options, with mutual TLS between peers as in Quorate."""
     certificate, key = f"{certificates}/node-{node}.pem", f"{certificates}/node-{node}.key"
     return [
-        *("--cert-file", certificate, "--key-file", key, "--peer-cert-file", certificate, "--peer-key-file", key),
-        *("--peer-client-cert-auth", "--peer-trusted-ca-file", f"{certificates}/ca.pem"),
-    ]
+        "--cert-file", certificate, "--key-file", key, "--peer-cert-file", certificate, "--peer-key-file", key,
+        "--peer-client-cert-auth", "--peer-trusted-ca-file", f"{certificates}/ca.pem",
+    ]  # fmt: skip
 
 
 @contextlib.contextmanager

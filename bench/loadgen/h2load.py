@@ -82,11 +82,11 @@ def run(
         data.write_bytes(grpc_frame(body))
         commands.append(
             [
-                *(program, "-d", str(data), "--warm-up-time", str(warmup_seconds)),
-                *("-c", str(shape.connections // len(bodies)), "-m", str(shape.streams)),
-                *("-H", "content-type: application/grpc", "-H", "te: trailers", f"{scheme}://{endpoint}{path}"),
+                program, "-d", str(data), "--warm-up-time", str(warmup_seconds),
+                "-c", str(shape.connections // len(bodies)), "-m", str(shape.streams),
+                "-H", "content-type: application/grpc", "-H", "te: trailers", f"{scheme}://{endpoint}{path}",
             ]
-        )
+        )  # fmt: skip
     outputs = run_in_parallel([[*command, "-D", str(seconds)] for command in commands])
     logs = [directory / f"h2load-{i}.log" for i in range(len(commands))]
     for log in logs:

@@ -86,7 +86,10 @@ class Demo:
         args = [word for option in options.items() for word in option]
         with self._open_log(node) as log:
             self.processes[node] = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "examples.tcp_lock.server", *args),
+                sys.executable,
+                "-m",
+                "examples.tcp_lock.server",
+                *args,
                 cwd=Path(__file__).parents[2],
                 stdout=log,
                 stderr=log,

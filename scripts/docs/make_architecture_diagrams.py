@@ -16,10 +16,10 @@ ROOT = Path(__file__).resolve().parents[2]
 SOURCES = Path(__file__).with_name("diagrams")
 OUTPUT = ROOT / "docs" / "images" / "internals"
 GRAPHVIZ = (
-    *("dot", "-Tsvg", "-Gbgcolor=transparent", "-Gfontname=Helvetica", "-Gfontsize=10", "-Glabeljust=l"),
-    *("-Nshape=box", "-Nstyle=rounded", "-Nfontname=Helvetica", "-Nfontsize=11", "-Nheight=0.36"),
-    *("-Efontname=Helvetica", "-Efontsize=10", "-Earrowsize=0.7"),
-)
+    "dot", "-Tsvg", "-Gbgcolor=transparent", "-Gfontname=Helvetica", "-Gfontsize=10", "-Glabeljust=l",
+    "-Nshape=box", "-Nstyle=rounded", "-Nfontname=Helvetica", "-Nfontsize=11", "-Nheight=0.36",
+    "-Efontname=Helvetica", "-Efontsize=10", "-Earrowsize=0.7",
+)  # fmt: skip
 STYLE = """<style>
 svg { --text: #1f2328; --line: #6e7781; --blue: #e3e7fb; --green: #d9f2df; }
 @media (prefers-color-scheme: dark) { svg { --text: #e6edf3; --line: #9aa4af; --blue: #303a6b; --green: #1f4d33; } }

@@ -30,9 +30,18 @@ from griffe import (
 
 REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 API_PACKAGES: Final = (
-    *("quorate.client", "quorate.errors", "quorate.objects.model", "quorate.statemachine"),
-    *("quorate.pytest_plugin", "quorate.lab.simulation.harness", "quorate.lab.simulation.user", "quorate.testing"),
-    *("quorate.consensus.api", "quorate.crdt", "quorate.objects.protocol.task_info", "quorate.net.wire.zookeeper"),
+    "quorate.client",
+    "quorate.errors",
+    "quorate.objects.model",
+    "quorate.statemachine",
+    "quorate.pytest_plugin",
+    "quorate.lab.simulation.harness",
+    "quorate.lab.simulation.user",
+    "quorate.testing",
+    "quorate.consensus.api",
+    "quorate.crdt",
+    "quorate.objects.protocol.task_info",
+    "quorate.net.wire.zookeeper",
 )
 """The packages that define the documented names. Skipping the others saves seconds in every build."""
 ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})
@@ -40,9 +49,19 @@ WRAPPERS: Final = frozenset({"blocking", "passthrough", "wrapping", *ITERATOR_WR
 """The functions of `quorate.client.concurrency.sync_wrapper` that turn an asynchronous method into a blocking one."""
 INTERNAL_MEMBERS: Final = frozenset(
     {
-        *("portal", "survives_fork", "with_settings", "from_key_value"),
-        *("make_releaser", "lock_key", "lost_error", "enter_block"),
-        *("collect_writes", "collect_tasks", "has_read", "encode", "decode"),
+        "portal",
+        "survives_fork",
+        "with_settings",
+        "from_key_value",
+        "make_releaser",
+        "lock_key",
+        "lost_error",
+        "enter_block",
+        "collect_writes",
+        "collect_tasks",
+        "has_read",
+        "encode",
+        "decode",
     }
 )
 """Members that have no leading underscore only because Quorate's other modules use them."""

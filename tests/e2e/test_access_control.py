@@ -269,9 +269,12 @@ def test_documented_ca_rotation_never_locks_out_a_client(tmp_path: Path) -> None
             return {file.name: file.read_bytes() for pattern in patterns for file in new.directory.glob(pattern)}
 
         steps = [
-            *((node, {"ca.pem": both}), (client, {"ca.pem": both})),
-            *((node, files("node-0.*")), (client, files("client-*", "operator-*"))),
-            *((node, {"ca.pem": new_ca}), (client, {"ca.pem": new_ca})),
+            (node, {"ca.pem": both}),
+            (client, {"ca.pem": both}),
+            (node, files("node-0.*")),
+            (client, files("client-*", "operator-*")),
+            (node, {"ca.pem": new_ca}),
+            (client, {"ca.pem": new_ca}),
         ]
         log = tmp_path / "node.log"
         with log.open("wb") as output, node_process(node.config, output) as process:

@@ -130,10 +130,10 @@ def test_backup_contains_both_services(cluster: Cluster, tmp_path: Path, make_cl
     [node] = restored.nodes
     output = succeed(
         quorate(
-            *("snapshot", "restore", str(backup), "--data", str(node.data), "--node", "0", "--peer", node.peer),
-            *("--cluster", "rehearsal"),
+            "snapshot", "restore", str(backup), "--data", str(node.data), "--node", "0", "--peer", node.peer,
+            "--cluster", "rehearsal",
         )
-    )
+    )  # fmt: skip
     assert 'services = ["zookeeper", "etcd"]' in output
     restored.start()
     assert etcdctl(endpoints_flag([node]), "get", "key", "--print-value-only") == "of etcd\n"

@@ -468,9 +468,17 @@ def sample_values() -> Values:
     shared = Item("tea", Decimal("1.50"), ["hot"])
     return Values(
         [shared, Gift("cup", Decimal(3)), shared],
-        *(1 << 70, 0.5, b"\x00\xff", None),
-        *(datetime(2027, 1, 2, 3, 4, 5, tzinfo=UTC), date(2027, 1, 2), timedelta(seconds=90), UUID(int=7)),
-        *({3: None, 1: None}, (1, "one"), Counter("aab")),
+        1 << 70,
+        0.5,
+        b"\x00\xff",
+        None,
+        datetime(2027, 1, 2, 3, 4, 5, tzinfo=UTC),
+        date(2027, 1, 2),
+        timedelta(seconds=90),
+        UUID(int=7),
+        {3: None, 1: None},
+        (1, "one"),
+        Counter("aab"),
     )
 
 

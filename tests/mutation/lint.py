@@ -25,8 +25,22 @@ from tests.support.source_modules import Module
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 _LIBRARIES: Final = (
-    *(builtins, type, int, str, bytearray, list, dict, set, range, collections.deque, random.Random),
-    *(asyncio, asyncio.AbstractEventLoop, asyncio.Task, asyncio.Event, asyncio.Transport),
+    builtins,
+    type,
+    int,
+    str,
+    bytearray,
+    list,
+    dict,
+    set,
+    range,
+    collections.deque,
+    random.Random,
+    asyncio,
+    asyncio.AbstractEventLoop,
+    asyncio.Task,
+    asyncio.Event,
+    asyncio.Transport,
 )
 _LIBRARY_NAMES: Final = frozenset(name for library in _LIBRARIES for name in dir(library)) | {
     *pb.Compare.CompareResult.keys()

@@ -27,26 +27,40 @@ PURE_PATTERN = re.compile(
 """Modules that must be deterministic and free of I/O, as must all the modules that they import."""
 
 PURE_LIBRARIES = {
-    *("__future__", "abc", "array", "base64", "bisect", "collections", "copy", "dataclasses", "enum", "functools"),
-    *(
-        "datetime",
-        "decimal",
-        "hashlib",
-        "heapq",
-        "hmac",
-        "inspect",
-        "ipaddress",
-        "itertools",
-        "math",
-        "operator",
-        "re",
-        "string",
-        "urllib.parse",
-        "struct",
-        "types",
-        "typing",
-    ),
-    *("binascii", "unicodedata", "weakref", "zlib", "msgspec", "anycrc", "hpack", "google"),  # google.protobuf
+    "__future__",
+    "abc",
+    "array",
+    "base64",
+    "bisect",
+    "collections",
+    "copy",
+    "dataclasses",
+    "enum",
+    "functools",
+    "datetime",
+    "decimal",
+    "hashlib",
+    "heapq",
+    "hmac",
+    "inspect",
+    "ipaddress",
+    "itertools",
+    "math",
+    "operator",
+    "re",
+    "string",
+    "urllib.parse",
+    "struct",
+    "types",
+    "typing",
+    "binascii",
+    "unicodedata",
+    "weakref",
+    "zlib",
+    "msgspec",
+    "anycrc",
+    "hpack",
+    "google",  # google.protobuf
 }
 """External modules that pure modules may import. Apart from `CLOCK_METHODS`, none has a clock, randomness or I/O."""
 
@@ -69,8 +83,22 @@ IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__", "hash", 
 """Built-ins that pure modules must not call. `hash` of a string and `id` vary by process, so replicas would diverge."""
 
 MUTABLE_CALLS = {
-    *("list", "dict", "set", "bytearray", "defaultdict", "OrderedDict", "Counter", "deque", "ChainMap"),
-    *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
+    "list",
+    "dict",
+    "set",
+    "bytearray",
+    "defaultdict",
+    "OrderedDict",
+    "Counter",
+    "deque",
+    "ChainMap",
+    "array",
+    "count",
+    "cycle",
+    "iter",
+    "WeakKeyDictionary",
+    "WeakValueDictionary",
+    "WeakSet",
 }
 
 ALLOWED_MUTABLE_STATE = {
@@ -319,10 +347,16 @@ def test_statements_include_every_nested_statement() -> None:
     "text",
     [
         *(f"import {name}" for name in ("asyncio", "socket", "os", "time", "random", "logging", "threading")),
-        *("from pathlib import Path", "import subprocess", "import os.path"),
+        "from pathlib import Path",
+        "import subprocess",
+        "import os.path",
         *(f"from datetime import datetime\ndatetime.{call}" for call in ("now()", "utcnow()", "fromtimestamp(0)")),
         *(f"import datetime as d\n{use}" for use in ("d.date.today()", "f(d.datetime.now)", "value.astimezone()")),
-        *("def f():\n    import secrets", "open('x')", "print(1)", "hash('x')", "async def f():\n    return 1"),
+        "def f():\n    import secrets",
+        "open('x')",
+        "print(1)",
+        "hash('x')",
+        "async def f():\n    return 1",
     ],
 )
 def test_impurity_is_detected(text: str) -> None:
@@ -356,9 +390,19 @@ def test_impurity_is_detected_through_imports() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *("CACHE = {}", "SEEN: set[int] = set()", "A = B = []", "NAMES = [n for n in range(3)]", "T = (1, [2])"),
-        *("X = dict(a=1)", "Q = collections.deque()", "IDS = itertools.count()", "E = None or {}", "L = [1] * 3"),
-        *("class C:\n    known = {}", "class C:\n    known: dict[int, int] = {1: 2}", "if True:\n    A = []"),
+        "CACHE = {}",
+        "SEEN: set[int] = set()",
+        "A = B = []",
+        "NAMES = [n for n in range(3)]",
+        "T = (1, [2])",
+        "X = dict(a=1)",
+        "Q = collections.deque()",
+        "IDS = itertools.count()",
+        "E = None or {}",
+        "L = [1] * 3",
+        "class C:\n    known = {}",
+        "class C:\n    known: dict[int, int] = {1: 2}",
+        "if True:\n    A = []",
         "def f():\n    global state\n    state = 1",
     ],
 )
@@ -369,8 +413,13 @@ def test_mutable_state_is_detected(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *("NAMES = MappingProxyType({1: 2})", "SOME = frozenset({1})", "T = tuple([1])", "N = len([1])"),
-        *("__all__ = ['a']", "def f():\n    x = []", "class S(Struct):\n    names: list[str] = []"),
+        "NAMES = MappingProxyType({1: 2})",
+        "SOME = frozenset({1})",
+        "T = tuple([1])",
+        "N = len([1])",
+        "__all__ = ['a']",
+        "def f():\n    x = []",
+        "class S(Struct):\n    names: list[str] = []",
     ],
 )
 def test_constants_are_not_reported_as_mutable_state(text: str) -> None:

@@ -23,10 +23,20 @@ from tests.support.programs import require_namespaces, require_program
 HOSTS = ("host-a", "host-b")
 SECOND_NS = 10**9
 ISOLATED = (
-    *("setpriv", "--pdeathsig=KILL"),
-    *("unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc"),
-    *("sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup && exec "$@"', "sh"),
-    *("unshare", "--map-user=65534", "--map-group=65534"),
+    "setpriv",
+    "--pdeathsig=KILL",
+    "unshare",
+    "--map-root-user",
+    "--pid",
+    "--kill-child",
+    "--mount-proc",
+    "sh",
+    "-c",
+    'mount -t tmpfs none /sys/fs/cgroup && exec "$@"',
+    "sh",
+    "unshare",
+    "--map-user=65534",
+    "--map-group=65534",
 )
 """Nomad's tasks are meant to outlive it, so it gets a PID namespace, which ends even if the test run is killed.
 It must not change the host's control groups either, and can do without them only if it is not root."""

@@ -174,9 +174,17 @@ class RequestGenerator:
 
     def step(self) -> Step:
         weighted_factories: list[tuple[int, Callable[[], object]]] = [
-            *((30, self.put), (20, self.range), (10, self.delete), (25, self.txn), (2, self.compact)),
-            *((8, self.grant), (2, self.revoke), (3, self.time_to_live), (1, self.leases)),
-            *((4, self.watch), (1, self.cancel)),
+            (30, self.put),
+            (20, self.range),
+            (10, self.delete),
+            (25, self.txn),
+            (2, self.compact),
+            (8, self.grant),
+            (2, self.revoke),
+            (3, self.time_to_live),
+            (1, self.leases),
+            (4, self.watch),
+            (1, self.cancel),
         ]
         [factory] = self.rng.choices(
             [factory for _, factory in weighted_factories], [weight for weight, _ in weighted_factories]

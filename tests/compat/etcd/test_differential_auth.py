@@ -89,7 +89,9 @@ class StepGenerator:
         queries = [
             pb.AuthUserGetRequest(name=self.choose(USERS)),
             pb.AuthRoleGetRequest(role=self.choose(ROLES)),
-            *(pb.AuthUserListRequest(), pb.AuthRoleListRequest(), pb.AuthStatusRequest()),
+            pb.AuthUserListRequest(),
+            pb.AuthRoleListRequest(),
+            pb.AuthStatusRequest(),
         ]
         return self.choose(queries)  # type: ignore[no-any-return]
 
@@ -115,7 +117,8 @@ class StepGenerator:
         """Return a request for keys or leases."""
         requests = [
             self.put(lease=self.choose((0, *LEASES)), prev_kv=self.choose((0, 0, 1))),
-            *(pb.RangeRequest(**self.key_range(), serializable=self.choose((0, 1))), self.txn()),
+            pb.RangeRequest(**self.key_range(), serializable=self.choose((0, 1))),
+            self.txn(),
             pb.DeleteRangeRequest(**self.key_range(), prev_kv=self.choose((0, 1))),
             self.choose(
                 [pb.LeaseGrantRequest(ID=self.choose(LEASES), TTL=600), pb.LeaseRevokeRequest(ID=self.choose(LEASES))]

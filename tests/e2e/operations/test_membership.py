@@ -111,7 +111,10 @@ class MembershipChanger:
             [*before, number],
             [],
             lambda members: roles(members).get(number) == "voter",
-            *("member", "promote", str(number), "--force"),
+            "member",
+            "promote",
+            str(number),
+            "--force",
         )
 
     def remove(self, node: Node) -> None:
@@ -119,7 +122,10 @@ class MembershipChanger:
         with self._with_random_kill():
             self._run_until_done(
                 lambda members: roles(members).get(node.node, "leaving") == "leaving",
-                *("member", "remove", str(node.node), "--force"),
+                "member",
+                "remove",
+                str(node.node),
+                "--force",
             )
         self._settle_without(node, remaining)
 
@@ -134,7 +140,7 @@ class MembershipChanger:
         with self._with_random_kill():
             # Retry only until the new node is a member, because another attempt would then be rejected as a duplicate.
             self._run_until_done(
-                lambda members: number in roles(members), *("member", "replace", str(old.node), str(number), new.peer)
+                lambda members: number in roles(members), "member", "replace", str(old.node), str(number), new.peer
             )
             eventually(lambda: (members := self.cluster.members()) is not None and done(members), "node replaced")
         self._settle_without(old, remaining)

@@ -57,20 +57,16 @@ def test_resync_with_new_incarnation_is_valid() -> None:
         (Configuration.make(2, {0: "a", 1: "b", 2: "new"}),),
     ],
     ids=[
-        *(
-            "version decreases",
-            "joint abandoned",
-            "joint twice",
-            "joint skipped",
-            "removed without joint",
-            "voter was never a learner",
-        ),
-        *(
-            "learner of another incarnation",
-            "joint without a new version",
-            "joint with wrong old voters",
-            "incarnation changed without joint",
-        ),
+        "version decreases",
+        "joint abandoned",
+        "joint twice",
+        "joint skipped",
+        "removed without joint",
+        "voter was never a learner",
+        "learner of another incarnation",
+        "joint without a new version",
+        "joint with wrong old voters",
+        "incarnation changed without joint",
     ],
 )
 def test_invalid_configuration_transition_is_detected(committed: tuple[Configuration, ...]) -> None:

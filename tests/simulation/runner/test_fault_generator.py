@@ -23,17 +23,18 @@ from tests.support.simulation.fault_cluster import FaultHarness
 CONTEXT = FaultContext(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))
 DISABLING_FAULTS = frozenset(
     {
-        *(
-            "crash",
-            "power-loss",
-            "power-loss-during-io",
-            "graceful-stop",
-            "pause",
-            "full-disk",
-            "failing-disk",
-            "corruption",
-        ),
-        *("partition-halves", "partition-isolation", "partition-one-way", "partition-flapping"),
+        "crash",
+        "power-loss",
+        "power-loss-during-io",
+        "graceful-stop",
+        "pause",
+        "full-disk",
+        "failing-disk",
+        "corruption",
+        "partition-halves",
+        "partition-isolation",
+        "partition-one-way",
+        "partition-flapping",
     }
 )
 """Faults that keep one or more nodes out of every quorum. The other faults only degrade a node."""

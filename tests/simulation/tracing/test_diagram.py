@@ -388,8 +388,12 @@ def test_broadcast_has_one_label_unless_clocks_are_shown() -> None:
         trace.receive(peer, 0.002, message)
     assert svg_labels(render_svg(trace.events)) == ["hello"]
     assert svg_labels(render_svg(trace.events, show_clocks=True)) == [
-        *("hello", "L=1 [1,0,0]", "hello", "L=2 [2,0,0]"),
-        *("L=2 [1,1,0]", "L=3 [2,0,1]"),
+        "hello",
+        "L=1 [1,0,0]",
+        "hello",
+        "L=2 [2,0,0]",
+        "L=2 [1,1,0]",
+        "L=3 [2,0,1]",
     ]
     last_row = render_demo_text(trace.events, 80, show_clocks=True, ascii_only=True).splitlines()[-1]
     assert last_row.split()[:3] == ["2", "3", "[2,0,1]"]

@@ -214,11 +214,18 @@ def test_window_keeps_causes_faults_and_crashes_but_not_noise() -> None:
     trace, violation = busy_run()
     window = relevant(trace, violation, 12)
     assert [f"{event.place} {event.text}" for event in window] == [
-        *("node-0 append 16", "node-1 append 16"),
-        *("node-0 append 17", "node-1 append 17"),
-        *("node-0 append 18", "node-1 append 18", "faults delay 18"),
-        *("node-0 append 19", "node-1 append 19", "faults delay 19"),
-        *("node-2 power loss", "node-1 two leaders"),
+        "node-0 append 16",
+        "node-1 append 16",
+        "node-0 append 17",
+        "node-1 append 17",
+        "node-0 append 18",
+        "node-1 append 18",
+        "faults delay 18",
+        "node-0 append 19",
+        "node-1 append 19",
+        "faults delay 19",
+        "node-2 power loss",
+        "node-1 two leaders",
     ]
     assert relevant(trace, violation, 1) == [violation]
 
@@ -259,12 +266,12 @@ def test_violation_recorded_among_faults_shows_latest_events() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        *[
-            ("heartbeat term 2 round 7", True),
-            ("Ping", True),
-            ("heartbeat (connection), heartbeat term 2 round 7", True),
-        ],
-        *[("heartbeat term 2 round 7, Append 3 term 2", False), ("Append 3, ping", False), ("", False)],
+        ("heartbeat term 2 round 7", True),
+        ("Ping", True),
+        ("heartbeat (connection), heartbeat term 2 round 7", True),
+        ("heartbeat term 2 round 7, Append 3 term 2", False),
+        ("Append 3, ping", False),
+        ("", False),
     ],
 )
 def test_event_is_noise_only_if_all_messages_are_heartbeats(text: str, expected: bool) -> None:

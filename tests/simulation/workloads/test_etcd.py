@@ -24,10 +24,29 @@ pytestmark = pytest.mark.integration
 
 
 EXPECTED_COVERAGE = (
-    *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
-    *("watches created", "watches resumed", "watches cancelled", "watch events", "progress notifications"),
-    *("LeaseGrant", "LeaseRevoke", "leases kept alive", "leased keys deleted", "locks acquired", "unknown outcomes"),
-    *("fenced writes accepted", "fenced uses accepted", "client switched member", "RangeStream"),
+    "Range",
+    "Put",
+    "DeleteRange",
+    "Txn",
+    "Compaction",
+    "txns succeeded",
+    "txns failed",
+    "historical reads",
+    "watches created",
+    "watches resumed",
+    "watches cancelled",
+    "watch events",
+    "progress notifications",
+    "LeaseGrant",
+    "LeaseRevoke",
+    "leases kept alive",
+    "leased keys deleted",
+    "locks acquired",
+    "unknown outcomes",
+    "fenced writes accepted",
+    "fenced uses accepted",
+    "client switched member",
+    "RangeStream",
 )
 INJECTIONS = (
     Injection("crash", 4.0, 2.0, "leader"),

@@ -24,23 +24,27 @@ from quorate.services.api import Service
 
 CLIENTS = 10
 EXPECTED_COVERAGE = (
-    *("get", "exists", "children", "set", "create", "delete", "multi", "sync", "close"),
-    *(
-        "unknown outcomes",
-        "sessions opened",
-        "sessions closed",
-        "sessions abandoned",
-        "sessions expired",
-        "sessions moved",
-    ),
+    "get",
+    "exists",
+    "children",
+    "set",
+    "create",
+    "delete",
+    "multi",
+    "sync",
+    "close",
+    "unknown outcomes",
+    "sessions opened",
+    "sessions closed",
+    "sessions abandoned",
+    "sessions expired",
+    "sessions moved",
     "sessions acknowledged",
-    *(
-        "watches fired",
-        "locks acquired",
-        "fenced uses accepted",
-        "fenced uses rejected",
-        "ephemerals deleted with their session",
-    ),
+    "watches fired",
+    "locks acquired",
+    "fenced uses accepted",
+    "fenced uses rejected",
+    "ephemerals deleted with their session",
 )
 
 

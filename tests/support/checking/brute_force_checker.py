@@ -145,7 +145,11 @@ def random_call(rng: random.Random, model: str, index: int) -> tuple[str, JsonVa
     text = str(rng.randint(0, 1))
     return rng.choice(
         (
-            *(("get", None), ("get", None), ("put", text), ("append", text), ("delete", None)),
+            ("get", None),
+            ("get", None),
+            ("put", text),
+            ("append", text),
+            ("delete", None),
             ("cas", [rng.choice((None, "0", "1", "01")), rng.choice((None, text))]),
         )
     )

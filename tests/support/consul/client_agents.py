@@ -23,10 +23,10 @@ class AgentProcess:
         self.config_dir, self.data_dir, self._log_path = directory / "conf", directory / "data", directory / "agent.log"
         self.config_dir.mkdir(parents=True)
         self.command = [
-            *(sys.executable, "-m", "quorate", "agent", "--join", ",".join(servers)),
-            *("--config-dir", str(self.config_dir), "--data-dir", str(self.data_dir)),
-            *("--http-port", str(ports[0]), "--dns-port", str(ports[1])),
-        ]
+            sys.executable, "-m", "quorate", "agent", "--join", ",".join(servers),
+            "--config-dir", str(self.config_dir), "--data-dir", str(self.data_dir),
+            "--http-port", str(ports[0]), "--dns-port", str(ports[1]),
+        ]  # fmt: skip
         self.process: subprocess.Popen[bytes]
 
     def write(self, name: str, content: str | dict[str, Any]) -> None:

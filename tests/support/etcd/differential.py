@@ -27,8 +27,15 @@ ResponseText: TypeAlias = str
 """A response or an error as text, with relative numbers. Two responses match if their texts are equal."""
 
 REVISION_FIELDS = {
-    *("revision", "create_revision", "mod_revision", "start_revision", "compact_revision"),
-    *("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"),
+    "revision",
+    "create_revision",
+    "mod_revision",
+    "start_revision",
+    "compact_revision",
+    "min_mod_revision",
+    "max_mod_revision",
+    "min_create_revision",
+    "max_create_revision",
 }
 LEASE_FIELDS = {"lease", "ID"}
 IDENTITY_FIELDS = {"cluster_id", "member_id", "raft_term"}

@@ -54,8 +54,12 @@ def nested_deeply(levels: int) -> bytes:
 
 
 _PUT, _RANGE, _DELETE, _TXN, _COMPACT, _GRANT = (
-    *("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"),
-    *("/etcdserverpb.KV/Compact", "/etcdserverpb.Lease/LeaseGrant"),
+    "/etcdserverpb.KV/Put",
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.KV/DeleteRange",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.KV/Compact",
+    "/etcdserverpb.Lease/LeaseGrant",
 )
 _LARGE: Final = b"x" * (3 << 19)
 _CONDITION: Final = pb.Compare(key=b"c", version=0)

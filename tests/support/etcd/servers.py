@@ -72,17 +72,17 @@ class Etcd:
         kill_with_parent = [] if shutil.which("setpriv") is None else ["setpriv", "--pdeathsig", "KILL"]
         self._commands = [
             [
-                *(*kill_with_parent, program, "--name", names[node], "--data-dir", str(directory / names[node])),
-                *("--listen-client-urls", f"http://{self.endpoints[node]}"),
-                *("--advertise-client-urls", f"http://{self.endpoints[node]}"),
-                *("--listen-peer-urls", f"http://127.0.0.1:{peer_ports[node]}"),
-                *("--initial-advertise-peer-urls", f"http://127.0.0.1:{peer_ports[node]}"),
-                *("--initial-cluster", members, "--initial-cluster-token", str(directory)),
+                *kill_with_parent, program, "--name", names[node], "--data-dir", str(directory / names[node]),
+                "--listen-client-urls", f"http://{self.endpoints[node]}",
+                "--advertise-client-urls", f"http://{self.endpoints[node]}",
+                "--listen-peer-urls", f"http://127.0.0.1:{peer_ports[node]}",
+                "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer_ports[node]}",
+                "--initial-cluster", members, "--initial-cluster-token", str(directory),
                 "--unsafe-no-fsync",
                 *options,
             ]
             for node in range(nodes)
-        ]
+        ]  # fmt: skip
         self.processes: list[subprocess.Popen[bytes]] = []
         directory.mkdir(parents=True, exist_ok=True)
 

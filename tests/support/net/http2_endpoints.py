@@ -15,8 +15,12 @@ from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Http2Limits
 
 REQUEST_PAIRS = (
-    *((":method", "POST"), (":scheme", "http"), (":path", "/etcdserverpb.KV/Range"), (":authority", "localhost")),
-    *(("content-type", "application/grpc"), ("te", "trailers")),
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":path", "/etcdserverpb.KV/Range"),
+    (":authority", "localhost"),
+    ("content-type", "application/grpc"),
+    ("te", "trailers"),
 )
 REQUEST = encode_headers(REQUEST_PAIRS)
 RESPONSE = encode_headers([(":status", "200"), ("content-type", "application/grpc")])

@@ -46,9 +46,15 @@ def test_every_call_raises_unavailable_without_a_server(address: str) -> None:
         async with quorate.AsyncClient(address, timeout=0.1) as client:
             await assert_unavailable(
                 *(wait(client, timeout) for wait in WAITS.values() for timeout in (0, 0.05)),
-                *(client.get("a"), client.put("a", 1), client.watch("a").open(), client.lease(5).open()),
-                *(client.config("a").open(), client.counter("a").add(), client.queue("a").put(1)),
-                *(client.limiter("a", limit=1, per=1).hit(), anext(client.watch("a"))),
+                client.get("a"),
+                client.put("a", 1),
+                client.watch("a").open(),
+                client.lease(5).open(),
+                client.config("a").open(),
+                client.counter("a").add(),
+                client.queue("a").put(1),
+                client.limiter("a", limit=1, per=1).hit(),
+                anext(client.watch("a")),
             )
             config = await client.config("a", default={"debug": False})
             assert config == {"debug": False} and not config.is_loaded

@@ -31,7 +31,10 @@ class ProgressBar:
         self._progress = Progress(
             BarColumn(30, complete_style="cyan"),
             MofNCompleteColumn(),
-            *(TimeElapsedColumn(), "elapsed", TimeRemainingColumn(), "left"),
+            TimeElapsedColumn(),
+            "elapsed",
+            TimeRemainingColumn(),
+            "left",
             console=self._console,
             get_time=clock,
         )

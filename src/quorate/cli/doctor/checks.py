@@ -47,7 +47,9 @@ MAX_CLOCK_SKEW_MS = 1_000
 QUOTA_WARNING_RATIO = 0.8
 """The alert `QuorateQuotaNearlyReached` has the same threshold."""
 MACHINE_DEPENDENT = (
-    *("storage", "limits.memory_bytes", "limits.max_connections"),
+    "storage",
+    "limits.memory_bytes",
+    "limits.max_connections",
     *(spec.quota_setting for spec in SERVICES.values()),
 )
 """Shared settings that differ for a good reason if the machines do. A difference is only a warning."""

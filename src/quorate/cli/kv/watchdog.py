@@ -24,8 +24,18 @@ _DEADLINES: Final = Struct("dd")
 machine share.
 """
 _IGNORED_SIGNALS: Final = (
-    *("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGPIPE", "SIGUSR1", "SIGUSR2"),
-    *("SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGALRM", "SIGWINCH"),
+    "SIGHUP",
+    "SIGINT",
+    "SIGQUIT",
+    "SIGTERM",
+    "SIGPIPE",
+    "SIGUSR1",
+    "SIGUSR2",
+    "SIGTSTP",
+    "SIGTTIN",
+    "SIGTTOU",
+    "SIGALRM",
+    "SIGWINCH",
 )
 """The watchdog ignores these signals, because signals sent to the group are meant for the command."""
 

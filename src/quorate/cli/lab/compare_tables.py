@@ -98,8 +98,16 @@ def _steps_section(steps: Mapping[str, CommitBenchmarkResult], title: Callable[[
         "bytes are the traffic between nodes per 100-byte write, excluding heartbeats, with one writer and with 64 "
         "concurrent writers (among 64). In the columns named elsewhere, the client is next to a follower.",
         (
-            *("protocol", "write at leader", "elsewhere", "read at leader", "elsewhere", "stale read"),
-            *("messages", "bytes", "among 64", "idle msg/s"),
+            "protocol",
+            "write at leader",
+            "elsewhere",
+            "read at leader",
+            "elsewhere",
+            "stale read",
+            "messages",
+            "bytes",
+            "among 64",
+            "idle msg/s",
         ),
         rows,
     )
@@ -151,8 +159,16 @@ def _latency_sections(
             ]
         ),
         (
-            *("network", "protocol", "quorum", "write at leader", "trips", "write far away"),
-            *("read at leader", "read far away", "stale read", "write/s"),
+            "network",
+            "protocol",
+            "quorum",
+            "write at leader",
+            "trips",
+            "write far away",
+            "read at leader",
+            "read far away",
+            "stale read",
+            "write/s",
         ),
         rows,
     )
@@ -192,8 +208,14 @@ def _failover_section(crashes: CrashTable, title: Callable[[str], str], trials: 
         "other nodes notice immediately. When a machine loses power, they wait for an election timeout (0.3 s to 0.6 "
         "s, or longer on slow networks). The messages are those sent to elect the next leader.",
         (
-            *("network", "protocol", "killed: median", "worst", "messages"),
-            *("power lost: median", "worst", "messages"),
+            "network",
+            "protocol",
+            "killed: median",
+            "worst",
+            "messages",
+            "power lost: median",
+            "worst",
+            "messages",
         ),
         rows,
     )
@@ -229,8 +251,15 @@ def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) 
         "(alike) use timeouts within 1% of each other, so that all nodes campaign at the same time, and also show "
         "the seconds without a leader and the messages sent. On slow links, Raft's pre-votes break such ties.",
         (
-            *("network", "protocol", "lost", "most", "alike: lost", "most"),
-            *("seconds: median", "worst", "messages"),
+            "network",
+            "protocol",
+            "lost",
+            "most",
+            "alike: lost",
+            "most",
+            "seconds: median",
+            "worst",
+            "messages",
         ),
         rows,
     )

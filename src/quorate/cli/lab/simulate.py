@@ -72,7 +72,16 @@ ALL, NONE = "all", "none"
 DEFAULT_SHRINK_RUNS = 200
 
 PLAN_OPTIONS = (
-    *("seed", "seeds", "protocol", "service", "nodes", "shards", "clients", "rate", "duration", "faults"),
+    "seed",
+    "seeds",
+    "protocol",
+    "service",
+    "nodes",
+    "shards",
+    "clients",
+    "rate",
+    "duration",
+    "faults",
     "liveness",
 )
 """The options whose values a plan file already contains, and which therefore conflict with --plan."""

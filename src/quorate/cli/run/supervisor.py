@@ -106,7 +106,8 @@ class NodeProcess:
         with self.command.log.open("ab") as log:
             return await asyncio.create_subprocess_exec(
                 *self.command.arguments,
-                *("--stop-with-fd", str(self._pipe_fd)),
+                "--stop-with-fd",
+                str(self._pipe_fd),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -15,14 +15,14 @@ _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
 _SPECIAL_NETWORKS: Final = tuple(
     ip_network(network)
     for network in (
-        *("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16"),  # this host and this link
-        *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"),  # private networks and carrier-grade NAT
-        *("192.0.0.0/24", "198.18.0.0/15", "2001::/23"),  # IETF protocols and benchmarks
-        *("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24", "2001:db8::/32", "3fff::/20"),  # documentation
-        *("224.0.0.0/4", "240.0.0.0/4"),  # multicast and reserved
+        "0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16",  # this host and this link
+        "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10",  # private networks and carrier-grade NAT
+        "192.0.0.0/24", "198.18.0.0/15", "2001::/23",  # IETF protocols and benchmarks
+        "192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24", "2001:db8::/32", "3fff::/20",  # documentation
+        "224.0.0.0/4", "240.0.0.0/4",  # multicast and reserved
         "2002::/16",  # 6to4, which can embed a private IPv4 address
     )
-)
+)  # fmt: skip
 """From IANA's registries of special-purpose addresses (RFC 6890)."""
 
 

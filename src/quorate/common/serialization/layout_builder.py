@@ -40,9 +40,30 @@ from quorate.common.serialization.struct_codecs import RecordCodec, fields_of
 
 _VARYING_CALLS: Final = frozenset(
     {
-        *("now", "utcnow", "today", "time", "time_ns", "monotonic", "perf_counter", "strftime"),
-        *("uuid1", "uuid4", "uuid6", "uuid7", "urandom", "token_bytes", "token_hex", "token_urlsafe"),
-        *("random", "randint", "randrange", "getrandbits", "choice", "choices", "getpid", "gethostname"),
+        "now",
+        "utcnow",
+        "today",
+        "time",
+        "time_ns",
+        "monotonic",
+        "perf_counter",
+        "strftime",
+        "uuid1",
+        "uuid4",
+        "uuid6",
+        "uuid7",
+        "urandom",
+        "token_bytes",
+        "token_hex",
+        "token_urlsafe",
+        "random",
+        "randint",
+        "randrange",
+        "getrandbits",
+        "choice",
+        "choices",
+        "getpid",
+        "gethostname",
     }
 )
 """The functions of the standard library that make a default depend on when or where it is computed."""
@@ -51,8 +72,19 @@ _SCALAR_NAMES: Final = ("bool", "bytes", "float", "int", "str")
 
 _JSON_CONSTRAINT_NAMES: Final = (
     *CONSTRAINT_NAMES,
-    *("tz", "strict", "max_digits", "decimal_places", "uuid_version", "to_lower", "to_upper", "strip_whitespace"),
-    *("str_min_length", "str_max_length", "str_to_lower", "str_to_upper", "str_strip_whitespace"),
+    "tz",
+    "strict",
+    "max_digits",
+    "decimal_places",
+    "uuid_version",
+    "to_lower",
+    "to_upper",
+    "strip_whitespace",
+    "str_min_length",
+    "str_max_length",
+    "str_to_lower",
+    "str_to_upper",
+    "str_strip_whitespace",
 )
 """The options of msgspec and pydantic that reject or change an argument when it is decoded."""
 

@@ -38,8 +38,12 @@ _SCALAR_TYPES: Final[Mapping[Any, tuple[type, ...]]] = types.MappingProxyType(
 
 _TEXT_TYPES: Final = frozenset(
     {
-        *(("datetime", "datetime"), ("datetime", "date"), ("datetime", "time"), ("datetime", "timedelta")),
-        *(("decimal", "Decimal"), ("uuid", "UUID")),
+        ("datetime", "datetime"),
+        ("datetime", "date"),
+        ("datetime", "time"),
+        ("datetime", "timedelta"),
+        ("decimal", "Decimal"),
+        ("uuid", "UUID"),
     }
 )
 """Listed by module and name, because deterministic code must not import modules that offer clocks or randomness."""

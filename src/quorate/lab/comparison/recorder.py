@@ -30,9 +30,18 @@ from quorate.consensus.raft import messages as raft
 from quorate.consensus.zab import messages as zab
 
 ELECTION_MESSAGES = (
-    *(raft.RequestVote, raft.RequestVoteResponse),
-    *(paxos.PreVote, paxos.PreVoteResponse, paxos.Prepare, paxos.Promise, paxos.Rejected),
-    *(zab.Notification, zab.Leading, zab.FollowerInfo, zab.NewEpoch, zab.AckEpoch),
+    raft.RequestVote,
+    raft.RequestVoteResponse,
+    paxos.PreVote,
+    paxos.PreVoteResponse,
+    paxos.Prepare,
+    paxos.Promise,
+    paxos.Rejected,
+    zab.Notification,
+    zab.Leading,
+    zab.FollowerInfo,
+    zab.NewEpoch,
+    zab.AckEpoch,
 )
 """The message types used to elect a leader, from the first pre-vote to the last promise."""
 

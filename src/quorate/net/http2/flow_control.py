@@ -25,8 +25,17 @@ class Stream:
     """
 
     __slots__ = (
-        *("unacknowledged_bytes", "content_length", "has_response", "id", "is_local_open", "is_remote_open", "queue"),
-        *("receive_window", "received_bytes", "send_window", "trailers"),
+        "content_length",
+        "has_response",
+        "id",
+        "is_local_open",
+        "is_remote_open",
+        "queue",
+        "receive_window",
+        "received_bytes",
+        "send_window",
+        "trailers",
+        "unacknowledged_bytes",
     )
 
     def __init__(self, stream_id: int, send_window: int, receive_window: int, is_remote_open: bool) -> None:

@@ -40,8 +40,20 @@ class Headers:
     """
 
     __slots__ = (
-        *("authority", "content_length", "derived", "fields", "method", "path", "scheme", "status"),
-        *("is_request", "is_response", "is_trailers", "list_bytes", "timeout", "without_timeout"),
+        "authority",
+        "content_length",
+        "derived",
+        "fields",
+        "is_request",
+        "is_response",
+        "is_trailers",
+        "list_bytes",
+        "method",
+        "path",
+        "scheme",
+        "status",
+        "timeout",
+        "without_timeout",
     )
 
     method: str

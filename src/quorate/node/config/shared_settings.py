@@ -19,11 +19,26 @@ from quorate.node.config.security import TLS_LISTENERS, TlsConfig
 from quorate.services.registry import SERVICES
 
 PER_NODE: Final = (
-    *("node", "name", "role", "data", "listen", "advertise", "log", "placement.host", "placement.zone"),
-    *("admin.allowed_hosts", "consul.allowed_hosts", "etcd.allowed_hosts", "objects.allowed_hosts"),
-    *("audit.file", "consul.node_name"),
+    "node",
+    "name",
+    "role",
+    "data",
+    "listen",
+    "advertise",
+    "log",
+    "placement.host",
+    "placement.zone",
+    "admin.allowed_hosts",
+    "consul.allowed_hosts",
+    "etcd.allowed_hosts",
+    "objects.allowed_hosts",
+    "audit.file",
+    "consul.node_name",
     # These only form or join a cluster, whose replicated state then takes their place.
-    *("members", "join", "services", "protocol"),
+    "members",
+    "join",
+    "services",
+    "protocol",
 )
 """The settings and sections that may differ between nodes."""
 

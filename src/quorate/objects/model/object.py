@@ -247,7 +247,10 @@ def _disabled_operations(cls: type[ObjectBase], allowed: dict[str, bool | None])
 
 
 _COPIED_ATTRS: Final = (
-    *("__doc__", "__kwdefaults__", "__module__", "__qualname__"),
+    "__doc__",
+    "__kwdefaults__",
+    "__module__",
+    "__qualname__",
     # Python 3.14 evaluates annotations lazily. Reading them now would fail on forward references.
     "__annotate__" if sys.version_info >= (3, 14) else "__annotations__",
 )

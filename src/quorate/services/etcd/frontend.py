@@ -147,11 +147,7 @@ class EtcdFrontend:
         )
         self._require_leader = RequireLeaderInterceptor(group, config.lease_margin_ms // 2)
         members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
-        self._maintenance = MaintenanceServer(
-            *(store, group, config.cluster, members, self._write_queue, self._header),
-            config.quota,
-            config.scheduler,
-        )
+        self._maintenance = self._build_maintenance_server(group, members)
         self._health = HealthServer(config.is_disk_hung)
         methods = self._build_methods(ClusterServer(config.cluster, members, self._header))
         self._metrics = EtcdMetrics(
@@ -211,6 +207,13 @@ class EtcdFrontend:
     def _probe_read(self, call: Call) -> None:
         """Reply to `call` with an empty body as soon as a linearizable read is possible. Health checks use this."""
         self._read_queue.add_linearizable(call, None, lambda _: Result(self._store.revision, b""), 0)
+
+    def _build_maintenance_server(self, group: Group, members: MemberDirectory) -> MaintenanceServer:
+        config = self._config
+        assert config.cluster is not None
+        return MaintenanceServer(
+            self._store, group, config.cluster, members, self._write_queue, self._header, config.quota, config.scheduler
+        )
 
     def _build_methods(self, cluster: ClusterServer) -> Mapping[str, Method]:
         """Return the handler of every gRPC method by path, wrapped in the interceptors."""

@@ -12,8 +12,24 @@ from quorate.services.config import ServiceConfig
 from quorate.services.settings import REDACTED, int_setting, path_setting, secret_setting
 
 FOUR_LETTER_COMMANDS: Final = (
-    *("conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro"),
-    *("mntr", "ruok", "srst", "srvr", "stat", "stmk", "wchc", "wchp", "wchs"),
+    "conf",
+    "cons",
+    "crst",
+    "dirs",
+    "dump",
+    "envi",
+    "gtmk",
+    "hash",
+    "isro",
+    "mntr",
+    "ruok",
+    "srst",
+    "srvr",
+    "stat",
+    "stmk",
+    "wchc",
+    "wchp",
+    "wchs",
 )
 DEFAULT_FOUR_LETTER_COMMANDS: Final = ("conf", "dirs", "envi", "gtmk", "hash", "mntr", "ruok", "wchs")
 

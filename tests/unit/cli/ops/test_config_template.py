@@ -96,7 +96,11 @@ def test_a_new_node_copies_every_setting_that_is_not_specific_to_a_node() -> Non
 def test_a_new_node_on_the_same_machine_gets_its_own_ports_and_files() -> None:
     new = config_for_new_node(production_config({"tls.cert": "node.pem", "tls.key": "node.key"}), "10.0.0.1:3184")
     assert [*map(str, (new.listen.peer, new.listen.admin, *new.client_listeners().values()))] == [
-        *("0.0.0.0:3184", "0.0.0.0:4184", "127.0.0.1:2184", "10.0.0.1:2382", "0.0.0.0:8003")
+        "0.0.0.0:3184",
+        "0.0.0.0:4184",
+        "127.0.0.1:2184",
+        "10.0.0.1:2382",
+        "0.0.0.0:8003",
     ]
     assert new.tls is not None and (new.tls.cert.name, new.tls.key.name) == ("node-3.pem", "node-3.key")
     assert new.audit.file == Path("/etc/q/audit-node-3.log")

@@ -134,7 +134,8 @@ def test_list_shows_what_forming_cluster_waits_for() -> None:
         if node:
             return None
         return make_node_status(
-            *(node, admins),
+            node,
+            admins,
             state="forming",
             waiting_for="node 2 (x:1) missing",
             groups=[],

@@ -189,7 +189,7 @@ def test_ctrl_c_during_save_leaves_no_partial_file(tmp_path: Path, content: byte
         admins.append(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
         arguments = ("snapshot", "save", str(tmp_path / "lab.quorate"), "--endpoint", admins[0])
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "quorate", *arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE
+            sys.executable, "-m", "quorate", *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
         async with asyncio.timeout(30):
             await half_sent.wait()

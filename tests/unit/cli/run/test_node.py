@@ -66,18 +66,10 @@ def test_protocol_setting_is_normalized(tmp_path: Path, started_configs: list[No
 def test_flags_override_config_file(tmp_path: Path, started_configs: list[NodeConfig]) -> None:
     result = run(
         tmp_path,
-        *("--node", "1", "--data", "elsewhere", "--listen-zookeeper", "0.0.0.0:1", "--listen-admin", "[::1]:2"),
-        *(
-            "--listen-peer",
-            "0.0.0.0:3",
-            "--set",
-            "timing.election_timeout_ms=900",
-            "--set",
-            "cluster=other",
-            "--set",
-            "insecure=true",
-        ),
-    )
+        "--node", "1", "--data", "elsewhere", "--listen-zookeeper", "0.0.0.0:1", "--listen-admin", "[::1]:2",
+        "--listen-peer", "0.0.0.0:3", "--set", "timing.election_timeout_ms=900",
+        "--set", "cluster=other", "--set", "insecure=true",
+    )  # fmt: skip
     assert result.exit_code == 5, result.output
     (config,) = started_configs
     assert config.node == 1
@@ -145,8 +137,14 @@ def test_closing_the_pipe_stops_the_process() -> None:
 
 def test_set_converts_each_value_to_the_type_of_its_setting(tmp_path: Path, started_configs: list[NodeConfig]) -> None:
     settings = (
-        *("join=true", "cluster=2026", "name=true", "timing.election_timeout_ms=1_000", "insecure=true"),
-        *("audit.requests=reads,writes", 'admin.allowed_hosts=["a.example", "b.example"]', "services=etcd"),
+        "join=true",
+        "cluster=2026",
+        "name=true",
+        "timing.election_timeout_ms=1_000",
+        "insecure=true",
+        "audit.requests=reads,writes",
+        'admin.allowed_hosts=["a.example", "b.example"]',
+        "services=etcd",
     )
     result = run(tmp_path, *(f"--set={setting}" for setting in settings))
     assert result.exit_code == 5, result.output

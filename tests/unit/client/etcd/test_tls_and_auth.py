@@ -63,10 +63,10 @@ def secure_address(
     ports = PortReservation()
     plain, secure = ports.take(2)
     options = [
-        *("--listen-client-urls", f"http://127.0.0.1:{plain},https://127.0.0.1:{secure}", "--client-cert-auth"),
-        *("--cert-file", str(certificates.path("server.pem")), "--key-file", str(certificates.path("server.key"))),
-        *("--trusted-ca-file", str(certificates.path("ours.pem"))),
-    ]
+        "--listen-client-urls", f"http://127.0.0.1:{plain},https://127.0.0.1:{secure}", "--client-cert-auth",
+        "--cert-file", str(certificates.path("server.pem")), "--key-file", str(certificates.path("server.key")),
+        "--trusted-ca-file", str(certificates.path("ours.pem")),
+    ]  # fmt: skip
     with Etcd(directory, program=etcd_executable(request.param), options=options, first_client_port=plain):
         yield f"127.0.0.1:{secure}"
     ports.release()

@@ -29,8 +29,13 @@ def stored(value: object) -> Entry:
 @pytest.mark.parametrize(
     "value",
     [
-        *(ID, NOON, NOON.replace(tzinfo=None), NOON.astimezone(timezone(timedelta(hours=8)))),
-        *(date(2030, 1, 2), timedelta(days=1, seconds=0.5), Decimal("1.10")),
+        ID,
+        NOON,
+        NOON.replace(tzinfo=None),
+        NOON.astimezone(timezone(timedelta(hours=8))),
+        date(2030, 1, 2),
+        timedelta(days=1, seconds=0.5),
+        Decimal("1.10"),
     ],
 )
 def test_typed_read_returns_the_written_value(value: object) -> None:

@@ -199,10 +199,26 @@ def test_majority_elects_a_leader_despite_a_partly_reachable_better_history(
     monkeypatch.setattr("tests.support.consensus.trace_script.EvenlySpread", RandomTimeouts)
     script = ScriptRunner(PROTOCOL, PROTOCOL.hard_state_for_term)
     for command in (
-        *("start 5", "tick 5", "settle", "propose 5 a", "settle"),
-        *("partition 4 | 1,2", "run 2000", "propose 5 b"),
-        *("drop 5->1", "drop 5->2", "drop 5->3", "deliver 5->4", "persist 4", "crash 5"),
-        *("disconnect 3 5", "disconnect 4 5", "deliver 4->3", "disconnect 1 5", "disconnect 2 5", "settle"),
+        "start 5",
+        "tick 5",
+        "settle",
+        "propose 5 a",
+        "settle",
+        "partition 4 | 1,2",
+        "run 2000",
+        "propose 5 b",
+        "drop 5->1",
+        "drop 5->2",
+        "drop 5->3",
+        "deliver 5->4",
+        "persist 4",
+        "crash 5",
+        "disconnect 3 5",
+        "disconnect 4 5",
+        "deliver 4->3",
+        "disconnect 1 5",
+        "disconnect 2 5",
+        "settle",
     ):
         script.command(f"quietly {command}")
     cluster = script.cluster

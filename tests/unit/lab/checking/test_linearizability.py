@@ -45,7 +45,10 @@ CASES: list[tuple[str, Model, list[Operation], bool]] = [
         "an unknown write that happened twice",
         REGISTER,
         [
-            *(WRITES[0], UNKNOWN_WRITE, op(3, "read", None, 2, 40, 50), op(3, "write", 3, None, 60, 70)),
+            WRITES[0],
+            UNKNOWN_WRITE,
+            op(3, "read", None, 2, 40, 50),
+            op(3, "write", 3, None, 60, 70),
             op(3, "read", None, 2, 80, 90),
         ],
         False,
@@ -156,7 +159,8 @@ CASES: list[tuple[str, Model, list[Operation], bool]] = [
         "a lock that expired",
         LOCK,
         [
-            *(op(1, "acquire", None, None, 0, 10), op(1, "release", None, None, 20, None)),
+            op(1, "acquire", None, None, 0, 10),
+            op(1, "release", None, None, 20, None),
             op(2, "acquire", None, None, 40, 50),
         ],
         True,
@@ -252,8 +256,10 @@ def test_counterexample_is_minimal_and_explains_stale_read() -> None:
 def test_shrinking_does_not_create_violation_by_dropping_release() -> None:
     """Dropping the first release would make the first two acquires conflict, although they are valid."""
     valid_prefix = [
-        *(op(1, "acquire", None, None, 0, 10), op(1, "release", None, None, 20, 30)),
-        *(op(2, "acquire", None, None, 40, 50), op(2, "release", None, None, 60, 70)),
+        op(1, "acquire", None, None, 0, 10),
+        op(1, "release", None, None, 20, 30),
+        op(2, "acquire", None, None, 40, 50),
+        op(2, "release", None, None, 60, 70),
     ]
     result = check([*valid_prefix, op(3, "acquire", None, None, 80, 90), op(4, "acquire", None, None, 100, 110)], LOCK)
     assert [item.process for item in result.counterexample] == [3, 4]

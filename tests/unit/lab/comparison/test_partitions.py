@@ -49,7 +49,9 @@ def is_fully_available(side: SideResult) -> bool:
 
 def serves_only_local_reads(side: SideResult, *, stale: bool) -> bool:
     return (side.writes, side.linearizable_reads, side.serializable_reads, side.stale_reads) == (
-        *(0, 0, side.nodes),
+        0,
+        0,
+        side.nodes,
         side.nodes if stale else 0,
     )
 
@@ -57,7 +59,8 @@ def serves_only_local_reads(side: SideResult, *, stale: bool) -> bool:
 @pytest.mark.parametrize(
     ("variant", "name"),
     [
-        *(("raft", "leader in a minority"), ("paxos", "leader cannot send")),
+        ("raft", "leader in a minority"),
+        ("paxos", "leader cannot send"),
         *integration(("paxos", "leader cut off"), ("zab", "leader cut off"), ("zab", "leader cannot receive")),
     ],
 )

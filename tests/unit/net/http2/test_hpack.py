@@ -187,19 +187,28 @@ def test_random_bytes_match_reference(blocks: list[bytes]) -> None:
 
 
 FRAGMENTS = [
-    *(
-        b"\x83",
-        b"\x86",
-        b"\xbe",
-        b"\xc0",
-        b"\xff\x00",
-        b"\x40\x01n\x01v",
-        b"\x40\x81\x1f\x81\x07",
-        b"\x7e\x01w",
-        b"\x44\x01/",
-    ),
-    *(b"\x00\x01n\x01v", b"\x10\x01n\x01v", b"\x0f\x2f\x01v", b"\x1f\x20\x00", b"\x7f\x00\x02ab", b"\x20", b"\x3f\x09"),
-    *(b"\x04\x7f\x00" + b"p" * 127, b"\x44\xff\x01" + b"\x1f" * 128, b"\xff", b"\x41", b"\x7f", b"\x02ab"),
+    b"\x83",
+    b"\x86",
+    b"\xbe",
+    b"\xc0",
+    b"\xff\x00",
+    b"\x40\x01n\x01v",
+    b"\x40\x81\x1f\x81\x07",
+    b"\x7e\x01w",
+    b"\x44\x01/",
+    b"\x00\x01n\x01v",
+    b"\x10\x01n\x01v",
+    b"\x0f\x2f\x01v",
+    b"\x1f\x20\x00",
+    b"\x7f\x00\x02ab",
+    b"\x20",
+    b"\x3f\x09",
+    b"\x04\x7f\x00" + b"p" * 127,
+    b"\x44\xff\x01" + b"\x1f" * 128,
+    b"\xff",
+    b"\x41",
+    b"\x7f",
+    b"\x02ab",
 ]
 """Valid and invalid block fragments that random bytes rarely produce."""
 

@@ -290,7 +290,10 @@ def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) 
     cluster.simulation.step_while(lambda: not all(call.done() for call in calls))
     assert [call.result().value for call in calls] == [b"1", b"", b"2", b""]
     assert [(call.result().problem or None) and call.result().problem.code for call in calls] == [  # type: ignore[union-attr]
-        *(None, "too_long", None, "too_large")
+        None,
+        "too_long",
+        None,
+        "too_large",
     ]
 
 

@@ -54,8 +54,13 @@ from quorate.lab.simulation.invariants.paxos_common import PaxosGroupInvariants
 from quorate.lab.simulation.runtime.violation import Violation
 
 COVERAGE_KEYS = (
-    *("phase 1 with open slots", "values reproposed", "gaps filled", "slots accepted out of order"),
-    *("void entries", "leadership transfers", "configurations learned in phase 1"),
+    "phase 1 with open slots",
+    "values reproposed",
+    "gaps filled",
+    "slots accepted out of order",
+    "void entries",
+    "leadership transfers",
+    "configurations learned in phase 1",
 )
 """The names of the coverage counters specific to Multi-Paxos."""
 

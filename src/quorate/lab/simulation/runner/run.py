@@ -116,13 +116,37 @@ MAX_LEADERLESS_S = 30.0
 """The longest that a group may have no leader after the faults end, even with slow disks."""
 POLL_INTERVAL_S = 0.25
 REQUIRED_COVERAGE = (
-    *("elections", "step downs", "snapshots sent", "snapshots installed", "reads confirmed"),
-    *("reads failed", "messages dropped", "messages delayed", "messages duplicated", "connections reset"),
-    *("crashes", "power losses", "torn writes"),
-    *("partitions", "directories quarantined", "configuration changes", "joint configurations", "learners promoted"),
-    *("members removed", "leaders removed", "resyncs", "transfers completed", "transfers aborted"),
-    *("removed nodes exited", "wipe", "checksums compared"),
-    *("groups created", "groups dropped", "replicas removed", "replicas returned", "writes to created groups"),
+    "elections",
+    "step downs",
+    "snapshots sent",
+    "snapshots installed",
+    "reads confirmed",
+    "reads failed",
+    "messages dropped",
+    "messages delayed",
+    "messages duplicated",
+    "connections reset",
+    "crashes",
+    "power losses",
+    "torn writes",
+    "partitions",
+    "directories quarantined",
+    "configuration changes",
+    "joint configurations",
+    "learners promoted",
+    "members removed",
+    "leaders removed",
+    "resyncs",
+    "transfers completed",
+    "transfers aborted",
+    "removed nodes exited",
+    "wipe",
+    "checksums compared",
+    "groups created",
+    "groups dropped",
+    "replicas removed",
+    "replicas returned",
+    "writes to created groups",
 )
 """The coverage counters that a campaign with all faults must hit, in addition to those of its protocols and service.
 
@@ -133,7 +157,9 @@ LATE_SHARDING_PROBABILITY = 0.3
 DATA_NODES_PROBABILITY = 0.4
 """The fraction of sharded runs with five to nine nodes in which some are data nodes."""
 RARE_SCENARIO_COVERAGE = (
-    *("elections in joint configuration", "stale term responses", "read responses after restart"),
+    "elections in joint configuration",
+    "stale term responses",
+    "read responses after restart",
 )
 """The coverage counters that the scenarios in `faults.scenarios.rare_paths` hit with every protocol."""
 SNAPSHOT_TRUNCATION_KEY = "truncations by snapshot"

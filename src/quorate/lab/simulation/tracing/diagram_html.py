@@ -163,7 +163,12 @@ class _Page:
                     f"#{event.message} {direction} {event.peer}{', never received' if row in self._lost_rows else ''}"
                 )
             cells = (
-                *(f"{event.time_s:.6f}", event.place, event.kind, event.text, message, str(event.lamport)),
+                f"{event.time_s:.6f}",
+                event.place,
+                event.kind,
+                event.text,
+                message,
+                str(event.lamport),
                 str(event.vector),
                 *([self._causal_order_text(event)] if self._orders else []),
             )

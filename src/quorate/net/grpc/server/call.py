@@ -21,19 +21,22 @@ class ServerCall:
     """The server's implementation of `Call`, which holds the state of one RPC and sends through its connection."""
 
     __slots__ = (
-        *(
-            "connection",
-            "deadline_s",
-            "decoder",
-            "excess_bytes",
-            "half_closed",
-            "handler",
-            "operation",
-            "received_s",
-            "request_info",
-            "held_bytes",
-        ),
-        *("is_paused", "is_dispatched", "message", "headers_sent", "stream_id", "unsent_streamed_bytes"),
+        "connection",
+        "deadline_s",
+        "decoder",
+        "excess_bytes",
+        "half_closed",
+        "handler",
+        "headers_sent",
+        "held_bytes",
+        "is_dispatched",
+        "is_paused",
+        "message",
+        "operation",
+        "received_s",
+        "request_info",
+        "stream_id",
+        "unsent_streamed_bytes",
     )
 
     def __init__(

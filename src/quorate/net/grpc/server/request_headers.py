@@ -32,17 +32,15 @@ class RequestInfo:
     """The method, metadata, timeout and encoding of a gRPC request, parsed once and reused for identical headers."""
 
     __slots__ = (
-        *(
-            "encoding",
-            "is_grpc",
-            "is_uncompressed_unary",
-            "metadata",
-            "method",
-            "path",
-            "rejection",
-            "size_bytes",
-            "timeout_s",
-        ),
+        "encoding",
+        "is_grpc",
+        "is_uncompressed_unary",
+        "metadata",
+        "method",
+        "path",
+        "rejection",
+        "size_bytes",
+        "timeout_s",
     )
 
     def __init__(self, headers: Headers, methods: Mapping[str, Method], services: frozenset[str]) -> None:

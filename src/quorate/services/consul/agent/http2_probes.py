@@ -51,9 +51,13 @@ class Http2Exchange:
     async def check_health(self, scheme: str, authority: str, service: str) -> str:
         """Return the serving status of a service, or of the server if the name is empty. May raise `GrpcError`."""
         headers = [
-            *((":method", "POST"), (":scheme", scheme), (":authority", authority)),
+            (":method", "POST"),
+            (":scheme", scheme),
+            (":authority", authority),
             (":path", "/grpc.health.v1.Health/Check"),
-            *(("content-type", CONTENT_TYPE), ("te", "trailers"), ("user-agent", "Consul Health Check")),
+            ("content-type", CONTENT_TYPE),
+            ("te", "trailers"),
+            ("user-agent", "Consul Health Check"),
         ]
         self._connection.send_request(encode_headers(headers), encode_message(_encode_request(service)))
         message = await self._read_response()

@@ -52,8 +52,17 @@ _DOCUMENTATION_HOST: Final = "192.0.2.1"
 _SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
 """The second value is that of macOS, whose `struct ifreq` has the address at the same offset."""
 _RESTART_SETTINGS: Final = (
-    *("node_name", "node_id", "datacenter", "data_dir", "advertise_addr", "bind_addr"),
-    *("client_addr", "addresses", "ports", "allowed_hosts", "log_json"),
+    "node_name",
+    "node_id",
+    "datacenter",
+    "data_dir",
+    "advertise_addr",
+    "bind_addr",
+    "client_addr",
+    "addresses",
+    "ports",
+    "allowed_hosts",
+    "log_json",
 )
 
 

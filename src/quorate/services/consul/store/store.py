@@ -33,9 +33,16 @@ HANDLERS: Final[Handlers] = MappingProxyType(
 AnyCommand: Final[Any] = reduce(operator.or_, HANDLERS)
 decode_command: Final = msgspec.msgpack.Decoder(AnyCommand).decode
 _DELETIONS: Final = (
-    *(kv.DeleteKey, kv.DeleteTree, sessions.DestroySession),
-    *(catalog.Deregister, catalog.RemoveService, catalog.RemoveCheck, catalog.RemoveClientAgent),
-    *(acl.DeletePolicy, acl.DeleteRole, acl.DeleteToken),
+    kv.DeleteKey,
+    kv.DeleteTree,
+    sessions.DestroySession,
+    catalog.Deregister,
+    catalog.RemoveService,
+    catalog.RemoveCheck,
+    catalog.RemoveClientAgent,
+    acl.DeletePolicy,
+    acl.DeleteRole,
+    acl.DeleteToken,
 )
 
 

@@ -79,7 +79,9 @@ class MessageSchema:
         for field in self._descriptor.fields:
             nested_type = field.message_type
             is_length_delimited = field.type in (
-                *(FieldDescriptor.TYPE_MESSAGE, FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING),
+                FieldDescriptor.TYPE_MESSAGE,
+                FieldDescriptor.TYPE_BYTES,
+                FieldDescriptor.TYPE_STRING,
             )
             is_repeated = isinstance(field.default_value, list)
             assert is_length_delimited or not is_repeated, (

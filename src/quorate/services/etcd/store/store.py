@@ -364,8 +364,12 @@ class EtcdStore:
     def checksum(self, part: bytes) -> int:
         """Return a CRC-32 of one part of the current state, combined with counters that reflect every change."""
         counters = (
-            *(self.revision, self.compacted_revision, self.time_ms),
-            *(self._lease_epoch, self.size_bytes, self.alarms),
+            self.revision,
+            self.compacted_revision,
+            self.time_ms,
+            self._lease_epoch,
+            self.size_bytes,
+            self.alarms,
         )
         if part == _AUTH_CHECKSUM_PART:
             return crc32(self.auth_store.digest() + msgspec.msgpack.encode(counters))

@@ -162,8 +162,14 @@ async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildPro
             # -P: a module in the current directory must not shadow one of ours.
             command = (sys.executable, "-P", "-m", "quorate.objects.worker.main", str(options.code))
             arguments = (
-                *(worker_socket.fileno(), marker_file.fileno(), stop_fd, options.time_limit_s, options.memory_bytes),
-                *(options.log.level, options.log.format, options.node),
+                worker_socket.fileno(),
+                marker_file.fileno(),
+                stop_fd,
+                options.time_limit_s,
+                options.memory_bytes,
+                options.log.level,
+                options.log.format,
+                options.node,
             )
             process = await asyncio.create_subprocess_exec(
                 *command,

@@ -47,8 +47,16 @@ from quorate.services.zookeeper.store.znode import MZXID_INDEX, PZXID_INDEX, Zno
 WRITE_OPS: Final = frozenset(
     int(op)
     for op in (
-        *(Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL, Op.DELETE),
-        *(Op.SET_DATA, Op.SET_DATA_IF_ZXID, Op.SET_ACL, Op.MULTI, Op.CLOSE_SESSION),
+        Op.CREATE,
+        Op.CREATE2,
+        Op.CREATE_CONTAINER,
+        Op.CREATE_TTL,
+        Op.DELETE,
+        Op.SET_DATA,
+        Op.SET_DATA_IF_ZXID,
+        Op.SET_ACL,
+        Op.MULTI,
+        Op.CLOSE_SESSION,
     )
 )
 """Operations whose records are submitted unchanged as commands."""

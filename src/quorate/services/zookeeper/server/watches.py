@@ -122,8 +122,16 @@ class WatchManager(Generic[W]):
     """Registers, fires and removes one node's ZooKeeper watches: data, child, persistent and recursive."""
 
     __slots__ = (
-        *("_child", "_data", "_persistent", "_recursive", "budget"),
-        *("tables", "watch_children", "watch_data", "watch_persistent", "watch_recursive"),
+        "_child",
+        "_data",
+        "_persistent",
+        "_recursive",
+        "budget",
+        "tables",
+        "watch_children",
+        "watch_data",
+        "watch_persistent",
+        "watch_recursive",
     )
 
     def __init__(self, memory: MemoryBudget) -> None:

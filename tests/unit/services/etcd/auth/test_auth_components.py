@@ -115,8 +115,12 @@ def test_snapshot_preserves_users_roles_and_permissions() -> None:
     ]
     for replica in (store, restored):
         assert [result.error for result in apply_all(replica, batch)] == [
-            *(None, EtcdError.PERMISSION_DENIED, EtcdError.AUTH_REVISION_OLD, EtcdError.NO_USER),
-            *(None, EtcdError.MALFORMED),
+            None,
+            EtcdError.PERMISSION_DENIED,
+            EtcdError.AUTH_REVISION_OLD,
+            EtcdError.NO_USER,
+            None,
+            EtcdError.MALFORMED,
         ]
     finish_compaction(store)
 

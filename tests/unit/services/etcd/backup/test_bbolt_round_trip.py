@@ -47,7 +47,9 @@ def import_database(file: bytes) -> EtcdStore:
 def visible_state(store: EtcdStore) -> tuple[object, ...]:
     """Return all the state that clients can observe."""
     return (
-        *(store.revision, store.compacted_revision, store.size_bytes),
+        store.revision,
+        store.compacted_revision,
+        store.size_bytes,
         {lease.lease_id: (lease.ttl_s, sorted(lease.keys)) for lease in store.leases.values()},
         [*store.changes_since(store.compacted_revision)],
         store.range(ALL_KEYS_REQUEST).body,

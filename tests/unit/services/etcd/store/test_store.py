@@ -92,7 +92,14 @@ def test_fast_put_decoding_matches_protobuf(key: bytes, value_bytes: int) -> Non
 @pytest.mark.parametrize(
     "command",
     [
-        *(b"", b"?", b"p\xff", b"d\x0a\x05a", b"t\x12\xff\xff", b"c\x08", commands.GRANT, commands.REVOKE + bytes(7)),
+        b"",
+        b"?",
+        b"p\xff",
+        b"d\x0a\x05a",
+        b"t\x12\xff\xff",
+        b"c\x08",
+        commands.GRANT,
+        commands.REVOKE + bytes(7),
         commands.EXPIRE + bytes(17),
         b"t" + b"\x12\x04\x22\x02\x12\x01" * 3,
     ],
@@ -206,7 +213,9 @@ def test_delete_range_uses_one_revision_and_key_order(store: EtcdStore) -> None:
     assert (response.deleted, response.header.revision) == (3, 5)
     assert [kv.key for kv in response.prev_kvs] == [b"a", b"b", b"c"]
     assert [(tombstone.key, tombstone.version, tombstone.mod_revision) for tombstone in store.changes_since(5)] == [
-        *[(b"a", 0, 5), (b"b", 0, 5), (b"c", 0, 5)]
+        (b"a", 0, 5),
+        (b"b", 0, 5),
+        (b"c", 0, 5),
     ]
 
 

@@ -73,9 +73,21 @@ def test_single_node_reports_standalone_and_leaderless_node_reports_not_serving(
 MONITORED_METRICS = frozenset(
     f"zk_{name}"
     for name in (
-        *("version", "server_state", "avg_latency", "max_latency", "min_latency", "packets_received", "packets_sent"),
-        *("outstanding_requests", "znode_count", "watch_count", "ephemerals_count", "approximate_data_size"),
-        *("open_file_descriptor_count", "max_file_descriptor_count", "num_alive_connections"),
+        "version",
+        "server_state",
+        "avg_latency",
+        "max_latency",
+        "min_latency",
+        "packets_received",
+        "packets_sent",
+        "outstanding_requests",
+        "znode_count",
+        "watch_count",
+        "ephemerals_count",
+        "approximate_data_size",
+        "open_file_descriptor_count",
+        "max_file_descriptor_count",
+        "num_alive_connections",
     )
 )
 """The metrics that Nagios's check_zookeeper requires or that dashboards plot."""
@@ -117,8 +129,13 @@ def test_dump_lists_sessions_ephemerals_and_connections() -> None:
             _, session = await open_client_with_lock_and_watches(cluster)
             lines = (await send_command(cluster.endpoints[0], b"dump")).splitlines()
             assert lines[:7] == [
-                *("SessionTracker dump:", "Global Sessions(1):", f"{session}\t10000ms"),
-                *("ephemeral nodes dump:", "Sessions with Ephemerals (1):", f"{session}:", "\t/lock"),
+                "SessionTracker dump:",
+                "Global Sessions(1):",
+                f"{session}\t10000ms",
+                "ephemeral nodes dump:",
+                "Sessions with Ephemerals (1):",
+                f"{session}:",
+                "\t/lock",
             ]
             assert lines[7:9] == ["Connections dump:", "Connections (2):"]
             assert lines[9].endswith(f" sessionId: {session}")

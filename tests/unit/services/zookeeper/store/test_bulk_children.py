@@ -22,9 +22,34 @@ from tests.support.zookeeper.store_helpers import SESSION, Writer
 
 ZXID, TIME_MS = 99, 7
 PATHS = (
-    *(b"/a", b"/b-1", b"/p", b"/p/1", b"/p/2", b"/p/n-0000000001", b"/p/.", b"/p/3", b"/p/3", b"/p/\xc3\xa9", b"/q/1"),
-    *(b"//x", b"/p//x", b"/p/", b"p", b"", b"/", b"/p/e/1", b"/p/\xc3\xa9/\xc3\xa9", b"/none/1", b"/p/" + b"n" * 4090),
-    *(b"/zookeeper", b"/zookeeper/quota", b"/zookeeper/config", b"/zookeeper/1", b"/zookeeper/2", b"/z", b"/p/old"),
+    b"/a",
+    b"/b-1",
+    b"/p",
+    b"/p/1",
+    b"/p/2",
+    b"/p/n-0000000001",
+    b"/p/.",
+    b"/p/3",
+    b"/p/3",
+    b"/p/\xc3\xa9",
+    b"/q/1",
+    b"//x",
+    b"/p//x",
+    b"/p/",
+    b"p",
+    b"",
+    b"/",
+    b"/p/e/1",
+    b"/p/\xc3\xa9/\xc3\xa9",
+    b"/none/1",
+    b"/p/" + b"n" * 4090,
+    b"/zookeeper",
+    b"/zookeeper/quota",
+    b"/zookeeper/config",
+    b"/zookeeper/1",
+    b"/zookeeper/2",
+    b"/z",
+    b"/p/old",
 )
 """Valid and invalid paths, ordered so that some siblings are adjacent and others are not."""
 

@@ -126,7 +126,15 @@ async def bury(t: Transaction, id: str) -> int:
 
 
 DEFINITIONS: Final = (
-    *(touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate),
-    *(ChoreLog, do_chore, assign_named),
+    touch_all,
+    touch_one,
+    bury,
+    Journal,
+    append_in_transaction,
+    set_timer,
+    recreate,
+    ChoreLog,
+    do_chore,
+    assign_named,
     *WORKFLOW_DEFINITIONS,
 )

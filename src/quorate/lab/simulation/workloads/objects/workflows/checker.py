@@ -28,8 +28,12 @@ from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 WORKFLOW_COVERAGE: Final = (
     *(f"{outcome} callbacks after {kind}" for outcome in (RESULT, FAILURE) for kind in CALLBACK_KINDS),
     *(f"cron tasks of {kind} finished" for kind in (*CALLBACK_KINDS, *TICK_KINDS)),
-    *("callbacks of deleted objects", "workflows recreated", "workflow dead letters retried"),
-    *("failures with an unknown outcome", "attempts at the concurrency limit", "attempts of added activities"),
+    "callbacks of deleted objects",
+    "workflows recreated",
+    "workflow dead letters retried",
+    "failures with an unknown outcome",
+    "attempts at the concurrency limit",
+    "attempts of added activities",
 )
 
 
