@@ -8,8 +8,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from quorate.lab.simulation.faults import SHARDED_ONLY_FAULTS
-from quorate.lab.simulation.faults.shards import ZONE_ISOLATION, ZONE_POWER_LOSS, ZONE_SURVIVED_KEY
+from quorate.lab.simulation.faults.shards import SHARD_FAULTS, ZONE_ISOLATION, ZONE_POWER_LOSS, ZONE_SURVIVED_KEY
 from quorate.lab.simulation.invariants.shards import (
     RECOVERIES_KEY,
     SHARDS_RECOVERED_KEY,
@@ -87,7 +86,7 @@ def test_shard_faults_are_generated_only_with_shards() -> None:
         plans = [generate_plan(seed, PlanOptions(service="objects", nodes=5, shards=shards)) for seed in range(10)]
         return {injection.fault for plan in plans for injection in plan.injections}
 
-    assert generated(3) - generated(1) == set(SHARDED_ONLY_FAULTS)
+    assert generated(3) - generated(1) == {fault.name for fault in SHARD_FAULTS}
 
 
 def test_only_objects_can_be_sharded() -> None:

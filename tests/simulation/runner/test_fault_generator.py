@@ -10,9 +10,10 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.lab.simulation.faults import FAULTS, OBJECTS_ONLY_FAULTS, SHARDED_ONLY_FAULTS, FaultContext
+from quorate.lab.simulation.faults import FAULTS, FaultContext
 from quorate.lab.simulation.faults.scenarios.general import SEQUENCES
 from quorate.lab.simulation.faults.scenarios.rare_paths import BACKLOG_S
+from quorate.lab.simulation.faults.shards import SHARD_FAULTS
 from quorate.lab.simulation.harness.cluster import client_host
 from quorate.lab.simulation.runner.fault_generator import generate_injections
 from quorate.lab.simulation.runtime.disk import SYNC_LATENCY_S
@@ -56,7 +57,7 @@ def test_injections_lie_within_the_phase() -> None:
 
 def test_every_fault_and_sequence_is_generated() -> None:
     generated = Counter(injection.fault for plan in _plans(100) for injection in plan)
-    assert set(generated) == set(FAULTS) - {*SHARDED_ONLY_FAULTS, *OBJECTS_ONLY_FAULTS, "consul-agents"}
+    assert set(generated) == set(FAULTS) - {*(fault.name for fault in SHARD_FAULTS), "rollout", "consul-agents"}
     assert min(generated.values()) >= 5
     for sequence in SEQUENCES:
         assert sequence.faults <= set(FAULTS)

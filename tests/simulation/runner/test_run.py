@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from quorate.lab.simulation.faults import MEMBERSHIP_CHANGING_FAULTS
+from quorate.lab.simulation.faults import FAULTS
 from quorate.lab.simulation.runner.campaign import run_and_summarize
 from quorate.lab.simulation.runner.report import render_violation
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run, run_seed
@@ -88,7 +88,7 @@ def test_flexible_quorums_run_without_membership_changes() -> None:
     assert result.violation is None
     assert result.coverage["elections"] > 1
     assert result.coverage["configuration changes"] == 0
-    assert not MEMBERSHIP_CHANGING_FAULTS & set(result.plan.faults)
+    assert not any(FAULTS[name].changes_membership for name in result.plan.faults)
 
 
 @pytest.mark.integration

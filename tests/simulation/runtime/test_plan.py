@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.lab.simulation.faults import FAULTS
-from quorate.lab.simulation.faults.limits import AMOUNT_RANGES, find_injection_error
+from quorate.lab.simulation.faults import find_injection_error
 from quorate.lab.simulation.runner.run import PlanOptions, generate_plan
 from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error, read_plan, write_plan
 
@@ -126,7 +125,6 @@ def test_invalid_fault_name_target_or_amount_is_reported(injection: Injection, e
 
 
 def test_generated_plans_are_valid_and_round_trip(tmp_path: Path) -> None:
-    assert set(AMOUNT_RANGES) <= set(FAULTS)
     for nodes in (1, 2, 3, 5):
         for seed in range(60):
             plan = generate_plan(seed, PlanOptions(nodes=nodes))

@@ -144,8 +144,7 @@ def load_simulator() -> SimulatorApi:
 
     This is done lazily, because `quorate --help` imports every command and should not load the server code.
     """
-    from quorate.lab.simulation.faults import FAULTS
-    from quorate.lab.simulation.faults.limits import find_injection_error
+    from quorate.lab.simulation.faults import FAULTS, find_injection_error
     from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, impossible_faults, required_coverage, run
     from quorate.lab.simulation.workloads.registry import SERVICES
 

@@ -53,6 +53,7 @@ from quorate.lab.simulation.faults.partitions import (
 )
 from quorate.lab.simulation.faults.shards import SHARD_FAULTS
 from quorate.lab.simulation.faults.snapshots import ForcedSnapshot
+from quorate.lab.simulation.runtime.plan import Injection
 
 _ALL: tuple[Fault, ...] = (
     LinkDelay(),
@@ -96,27 +97,18 @@ _ALL: tuple[Fault, ...] = (
 
 FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _ALL})
 
-MEMBERSHIP_CHANGING_FAULTS = frozenset(
-    {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig", "group-churn"}
-    | {"shard-recovery"}
-)
-"""Faults that request a membership change, or after which a node can only return as a new incarnation."""
 
-RARE_PATH_ONLY_FAULTS = frozenset({"crash-during-read", "write-burst"})
-"""Faults that have little effect on their own, and are generated only by `scenarios.rare_paths`."""
+def find_injection_error(injection: Injection) -> str:
+    """Return why the injection is invalid regardless of its plan, or "" if it is valid. Plans may be edited by hand."""
+    if injection.fault not in FAULTS:
+        return f"unknown fault {injection.fault!r}; expected one of: {', '.join(FAULTS)}"
+    fault = FAULTS[injection.fault]
+    if fault.needs_target and not injection.target:
+        return f"{injection.fault} needs a target"
+    minimum, maximum = fault.amount_range
+    if not minimum <= injection.amount <= maximum:
+        return f"the amount of {injection.fault} is {injection.amount}; it must be from {minimum:g} to {maximum:g}"
+    return ""
 
-SHARDED_ONLY_FAULTS = tuple(fault.name for fault in SHARD_FAULTS)
-"""Faults that are generated only for plans with several shards."""
 
-OBJECTS_ONLY_FAULTS = (Rollout.name,)
-"""Faults that are generated only for plans with the objects workload."""
-
-__all__ = [
-    "FAULTS",
-    "MEMBERSHIP_CHANGING_FAULTS",
-    "OBJECTS_ONLY_FAULTS",
-    "RARE_PATH_ONLY_FAULTS",
-    "SHARDED_ONLY_FAULTS",
-    "Fault",
-    "FaultContext",
-]
+__all__ = ["FAULTS", "Fault", "FaultContext", "find_injection_error"]

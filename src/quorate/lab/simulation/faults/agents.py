@@ -133,6 +133,8 @@ class AgentFaults(Fault):
 
     name = "consul-agents"
     description = "Consul agents crash, leave, pause, reload, lose their servers or disks, or get a namesake"
+    amount_range = (0.0, len(KINDS) - 1)
+    needs_target = False
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         count, injections = round((context.end_s - context.begin_s) / MEAN_INTERVAL_S), []

@@ -16,6 +16,9 @@ from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
 from quorate.lab.simulation.runtime.plan import Injection
 
+INTERVAL_RANGE_S = (0.001, 1_000.0)
+"""The valid intervals of a fault that repeats. An interval of zero would stop virtual time from advancing."""
+
 
 @dataclass(frozen=True, slots=True)
 class FaultContext:
@@ -90,6 +93,18 @@ class Fault(ABC):
     """A one-line description for users."""
     background_range: tuple[float, float] | None = None
     """The range of amounts at which the fault can last for a whole run, or None if it is too disruptive."""
+    amount_range: tuple[float, float] = (-math.inf, math.inf)
+    """The amounts that a plan may specify. The range is much wider than that of the generated amounts."""
+    needs_target: bool = True
+    """False if the fault chooses its own targets."""
+    needs_shards: bool = False
+    """Whether the fault is generated only for plans with several shards."""
+    needs_objects: bool = False
+    """Whether the fault is generated only for plans with the objects workload."""
+    changes_membership: bool = False
+    """Whether the fault requests a membership change, or a node can afterwards only return as a new incarnation."""
+    is_rare_path_only: bool = False
+    """Whether the fault has little effect on its own, and is generated only by `scenarios.rare_paths`."""
 
     @abstractmethod
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:

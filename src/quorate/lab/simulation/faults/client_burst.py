@@ -19,6 +19,8 @@ class WriteBurst(Fault):
 
     name = WRITE_BURST
     description = "half of the clients write without waiting for responses"
+    needs_target = False
+    is_rare_path_only = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.2, 1.0), "all")]

@@ -17,6 +17,7 @@ class ClockDrift(Fault):
     name = "clock-skew"
     description = "clocks run up to two percent fast or slow, each at its own rate"
     background_range = (0.002, 0.02)
+    amount_range = (0.0, 0.5)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         target = random.choice(["all", "all", context.random_victim(random)])
@@ -37,6 +38,7 @@ class ClockJump(Fault):
 
     name = "clock-jump"
     description = "wall clocks jump forward or backward, by milliseconds to hours"
+    amount_range = (-1e10, 1e10)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         offset_ms = random.choice([-1, 1]) * float(int(10 ** random.uniform(1, 7)))

@@ -62,6 +62,8 @@ class CrashDuringRead(Fault):
 
     name = "crash-during-read"
     description = "a node is killed and restarted whenever it has just requested a read index from its leader"
+    amount_range = (0.0, 1_000.0)
+    is_rare_path_only = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (1.0, 4.0), context.random_node(random), 0.02)]
@@ -109,6 +111,7 @@ class PowerLossDuringIo(Fault):
 
     name = "power-loss-during-io"
     description = "machines lose power during a disk operation"
+    amount_range = (0.0, 1_000_000.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         operations = float(int(random.uniform(0, 5) ** 3))
@@ -148,6 +151,9 @@ class Rollout(Fault):
 
     name = "rollout"
     description = "nodes restart one at a time with changed, rolled back or incompatible classes (needs objects)"
+    amount_range = (0.0, 1_000.0)
+    needs_target = False
+    needs_objects = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (20.0, 60.0), "", random.choice([0.3, 1.0, 3.0]))]

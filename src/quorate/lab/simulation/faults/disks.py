@@ -24,6 +24,7 @@ class SlowDisk(Fault):
     name = "slow-disk"
     description = "syncs take from milliseconds up to half a second"
     background_range = (0.001, 0.004)
+    amount_range = (0.0, 100.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_sync_s = math.exp(random.uniform(math.log(0.002), math.log(0.5)))
@@ -43,6 +44,7 @@ class PersistentSlowDisk(Fault):
 
     name = "persistent-slow-disk"
     description = "syncs take from a tenth of a second up to a second, even after all other faults have ended"
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_sync_s = math.exp(random.uniform(math.log(0.1), math.log(1.0)))
@@ -61,6 +63,7 @@ class FullDisk(Fault):
 
     name = "full-disk"
     description = "little or no disk space is left"
+    amount_range = (0.0, 1e12)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         free_bytes = float(random.choice([0, 0, random.randrange(1 << 12), random.randrange(1 << 17)]))
@@ -95,6 +98,7 @@ class PowerLossAfterDirChange(Fault):
 
     name = "power-loss-after-dir-change"
     description = "machines lose power soon after a file is created, renamed or removed"
+    amount_range = (0.0, 1_000_000.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         changes = float(random.randint(1, 6))
@@ -124,6 +128,8 @@ class Corruption(Fault):
     description = (
         "bits flip in the files of a stopped node, but never on a majority at once or in the last write of a WAL"
     )
+    amount_range = (1.0, 1_000.0)
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         flips = float(random.choice([1, 1, 1, 2, 8]))

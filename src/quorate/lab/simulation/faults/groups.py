@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from random import Random
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
+from quorate.lab.simulation.faults.base import INTERVAL_RANGE_S, Fault, FaultContext, combine_undos, repeat
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.scratch_service import SCRATCH_SERVICE
 from quorate.lab.simulation.harness.world import World
@@ -32,6 +32,9 @@ class GroupChurn(Fault):
 
     name = "group-churn"
     description = "groups are created, written to and dropped, and their replicas leave nodes and return"
+    amount_range = INTERVAL_RANGE_S
+    needs_target = False
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = random.choice([0.1, 0.4, 0.4, 1.5])

@@ -36,6 +36,7 @@ class HungDisk(Fault):
 
     name = "hung-disk"
     description = "syncs do not return for longer than any timeout"
+    amount_range = (0.0, 100.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         slow_s = random.choice([0.0, 1.0, 1.0])
@@ -80,6 +81,7 @@ class PersistentHungDisk(Fault):
 
     name = "persistent-hung-disk"
     description = "syncs never return until the node is killed, even after all other faults have ended"
+    amount_range = (0.0, 100.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         # It starts late, because the next crash of the node ends it.

@@ -25,6 +25,8 @@ class LeaderChurn(Fault):
 
     name = "leader-churn"
     description = "each new leader is soon isolated, paused or killed, and returns when a successor is deposed"
+    amount_range = (0.0, 1_000.0)
+    needs_target = False
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_tenure_s = math.exp(random.uniform(math.log(0.005), math.log(0.5)))

@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 
 from quorate.consensus.api.membership import Configuration
-from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
+from quorate.lab.simulation.faults.base import INTERVAL_RANGE_S, Fault, FaultContext, combine_undos, repeat
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.operator import WRONG_PORT
@@ -32,6 +32,7 @@ class LeaderTransfer(Fault):
 
     name = "leader-transfer"
     description = "leaders transfer leadership to any voter, or to the one that is furthest behind"
+    amount_range = INTERVAL_RANGE_S
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = random.choice([0.05, 0.3, 1.0, 3.0])
@@ -59,6 +60,9 @@ class AddMember(Fault):
 
     name = "add-member"
     description = "a spare node is started, added as a learner and usually promoted"
+    amount_range = (0.0, 1.0)
+    needs_target = False
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         promoted = PROMOTED if random.random() < 0.8 else 0.0
@@ -93,6 +97,8 @@ class RemoveMember(Fault):
 
     name = "remove-member"
     description = "a member is removed, sometimes even if the cluster can then tolerate no failure"
+    amount_range = (0.0, 1.0)
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         forced = FORCED if random.random() < 0.3 else 0.0
@@ -124,6 +130,7 @@ class ReplaceMember(Fault):
 
     name = "replace-member"
     description = "a spare node is added, and replaces a member as a voter once it has caught up"
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, CHANGE_DURATION_S, context.random_victim(random))]
@@ -154,6 +161,8 @@ class Wipe(Fault):
 
     name = "wipe"
     description = "a stopped node loses its data directory, but an intact quorum always remains"
+    amount_range = (0.0, 1.0)
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         amount = WITH_POWER_LOSS if random.random() < 0.5 else 0.0
@@ -178,6 +187,8 @@ class CrashDuringReconfig(Fault):
 
     name = "crash-during-reconfig"
     description = "the leader, or a learner that is catching up, crashes as soon as the membership changes"
+    amount_range = (0.0, 1_000.0)
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_delay_s = random.choice([0.0, 0.002, 0.02, 0.3])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos, log_uniform, repeat
+from quorate.lab.simulation.faults.base import INTERVAL_RANGE_S, Fault, FaultContext, combine_undos, log_uniform, repeat
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
@@ -36,6 +36,7 @@ class LinkDelay(Fault):
     name = "delay"
     description = "network latency increases many times over"
     background_range = (2.0, 10.0)
+    amount_range = (0.0, 10_000.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         factor = log_uniform(random, 5, 300)
@@ -53,6 +54,7 @@ class PacketLoss(Fault):
     name = "packet-loss"
     description = "packets are lost, and TCP retransmits them after a delay"
     background_range = (0.001, 0.01)
+    amount_range = (0.0, 0.99)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         rate = log_uniform(random, 0.005, 0.2)
@@ -69,6 +71,7 @@ class ConnectionReset(Fault):
 
     name = "connection-reset"
     description = "connections are reset, and their data in flight is lost"
+    amount_range = INTERVAL_RANGE_S
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = log_uniform(random, 0.02, 1.0)
@@ -96,6 +99,7 @@ class SplitReads(Fault):
     name = "split-reads"
     description = "reads return only part of the data that has arrived"
     background_range = (0.05, 0.5)
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (1.0, 8.0), "all", random.uniform(0.1, 0.9))]
@@ -111,6 +115,7 @@ class MessageLoss(Fault):
     name = "message-loss"
     description = "individual consensus messages are lost"
     background_range = (0.001, 0.02)
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.5, 6.0), "all", log_uniform(random, 0.01, 0.3))]
@@ -128,6 +133,7 @@ class MessageDuplication(Fault):
     name = "duplication"
     description = "consensus messages are delivered a second time after a delay"
     background_range = (0.005, 0.05)
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.5, 6.0), "all", log_uniform(random, 0.02, 0.3))]
@@ -146,6 +152,7 @@ class MessageReordering(Fault):
     name = "reordering"
     description = "consensus messages are delivered out of order"
     background_range = (0.005, 0.05)
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.5, 6.0), "all", log_uniform(random, 0.02, 0.4))]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import Random
 
-from quorate.lab.simulation.faults.base import Fault, FaultContext, repeat
+from quorate.lab.simulation.faults.base import INTERVAL_RANGE_S, Fault, FaultContext, repeat
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
@@ -42,6 +42,7 @@ class TwoWayPartition(Fault):
 
     name = "partition-halves"
     description = "the nodes split into two groups that cannot communicate"
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         size = random.randint(1, max(1, context.nodes // 2))
@@ -65,6 +66,7 @@ class IsolationPartition(Fault):
 
     name = "partition-isolation"
     description = "one node is cut off from all other nodes"
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         amount = _maybe_with_clients(random)
@@ -85,6 +87,7 @@ class OneWayPartition(Fault):
 
     name = "partition-one-way"
     description = "one node can receive from its peers but not send to them, or the reverse"
+    amount_range = (0.0, 1.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         blocks_inbound = float(random.random() < 0.5)
@@ -126,6 +129,7 @@ class FlappingPartition(Fault):
 
     name = "partition-flapping"
     description = "one node is repeatedly cut off and reconnected"
+    amount_range = INTERVAL_RANGE_S
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = random.uniform(0.05, 1.0)
@@ -160,6 +164,7 @@ class ClientPartition(Fault):
 
     name = "partition-client"
     description = "a client is cut off from some nodes, in one or both directions"
+    amount_range = (0.0, 2.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         nodes = random.choice(["all", "all", "leader", "follower", context.random_node(random)])

@@ -9,7 +9,7 @@ from abc import abstractmethod
 from functools import partial
 from random import Random
 
-from quorate.lab.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
+from quorate.lab.simulation.faults.base import INTERVAL_RANGE_S, Fault, FaultContext, combine_undos, repeat
 from quorate.lab.simulation.harness.cluster import node_host
 from quorate.lab.simulation.harness.fault_state import Undo
 from quorate.lab.simulation.harness.world import World
@@ -41,7 +41,15 @@ ZONE_POWER_LOSS, ZONE_ISOLATION = 1.0, 2.0
 ZONE_SURVIVED_KEY = "zone losses with all groups led"
 
 
-class _RepeatedRequest(Fault):
+class _ShardFault(Fault):
+    """A simulator fault that needs several shards, and chooses its own targets."""
+
+    amount_range = INTERVAL_RANGE_S
+    needs_target = False
+    needs_shards = True
+
+
+class _RepeatedRequest(_ShardFault):
     """A simulator fault that makes an operator's request about every `amount` seconds."""
 
     intervals_s: tuple[float, ...]
@@ -130,7 +138,7 @@ class DrainNode(_RepeatedRequest):
         world.shards.request(lambda operations: operations.drain(node, cancel=cancel), on_success)
 
 
-class ZoneLoss(Fault):
+class ZoneLoss(_ShardFault):
     """A simulator fault that powers off all nodes of a zone at once, or cuts them off from the other zones."""
 
     name = "zone-loss"
@@ -167,6 +175,7 @@ class RecoverShards(_RepeatedRequest):
     name = "shard-recovery"
     description = "two nodes are lost for good, and their shards are recovered (needs --shards and 5 nodes)"
     intervals_s = (2.0, 6.0)
+    changes_membership = True
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return super().generate(random, context) if context.nodes >= MIN_NODES_FOR_RECOVERY else []
@@ -274,7 +283,7 @@ class _NodeLoss:
         self._returning = None
 
 
-class InterruptShardStep(Fault):
+class InterruptShardStep(_ShardFault):
     """A simulator fault that kills, pauses or isolates a leader right after a step of two-phase commit or a slot move.
 
     These steps are milliseconds apart, so faults whose times are fixed before the run would rarely separate them.

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from quorate.lab.simulation.faults import FAULTS, OBJECTS_ONLY_FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED_ONLY_FAULTS
+from quorate.lab.simulation.faults import FAULTS
 from quorate.lab.simulation.faults.agents import AgentFaults
 from quorate.lab.simulation.faults.base import FaultContext
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
@@ -58,7 +58,7 @@ PERSISTENT_HANG_PROBABILITY = 0.15
 SHARD_FAULT_PROBABILITY = 0.65
 """The fraction of sharded runs that have each of the faults in `faults.shards`."""
 OBJECTS_FAULT_PROBABILITY = 0.4
-"""The fraction of the objects workload's runs that have each of `OBJECTS_ONLY_FAULTS`."""
+"""The fraction of the objects workload's runs that have each of the faults that need objects."""
 AGENT_FAULT_PROBABILITY = 0.85
 """The fraction of the Consul workload's runs in which the client agents have faults of their own."""
 RARE_SCENARIO_PROBABILITY = 0.5
@@ -81,10 +81,11 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
         ),
         *_add_hung_disk(Random(f"{seed}/hung"), context, names, _generate_transient(seed, context, names)),
     ]
-    for name in SHARDED_ONLY_FAULTS if context.is_sharded else ():
-        injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
-    for name in OBJECTS_ONLY_FAULTS if context.has_objects else ():
-        injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, OBJECTS_FAULT_PROBABILITY)
+    for name, fault in FAULTS.items():
+        if fault.needs_shards and context.is_sharded:
+            injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
+        elif fault.needs_objects and context.has_objects:
+            injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, OBJECTS_FAULT_PROBABILITY)
     if context.has_consul:
         faults = _generate_lasting(Random(f"{seed}/agents"), context, names, AgentFaults.name, AGENT_FAULT_PROBABILITY)
         for hang in injections:
@@ -110,8 +111,10 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     """
     random = Random(f"{seed}/faults")
     lasting = (PersistentSlowDisk.name, GroupChurn.name, HungDisk.name, PersistentHungDisk.name, AgentFaults.name)
-    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, *OBJECTS_ONLY_FAULTS, *lasting}
-    enabled = [name for name in FAULTS if name in names and name not in excluded]
+    excluded = {
+        name for name, fault in FAULTS.items() if fault.is_rare_path_only or fault.needs_shards or fault.needs_objects
+    }
+    enabled = [name for name in FAULTS if name in names and name not in excluded and name not in lasting]
     if not enabled:
         return []
     chosen = _choose_faults(random, enabled)

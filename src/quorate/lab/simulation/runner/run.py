@@ -34,13 +34,7 @@ from typing import Any, cast
 
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
-from quorate.lab.simulation.faults import (
-    FAULTS,
-    MEMBERSHIP_CHANGING_FAULTS,
-    OBJECTS_ONLY_FAULTS,
-    SHARDED_ONLY_FAULTS,
-    FaultContext,
-)
+from quorate.lab.simulation.faults import FAULTS, FaultContext
 from quorate.lab.simulation.faults.agents import AgentFaults
 from quorate.lab.simulation.faults.disks import PersistentSlowDisk
 from quorate.lab.simulation.faults.groups import choose_late_service
@@ -196,8 +190,8 @@ def impossible_faults(plan: Plan) -> tuple[str, ...]:
     """Return the faults that cannot occur with a plan's nodes, shards and services."""
     has_objects = SHARDED_SERVICE in service_names(plan.service)
     return (
-        *(SHARDED_ONLY_FAULTS if plan.shards == 1 else ()),
-        *(() if has_objects else OBJECTS_ONLY_FAULTS),
+        *(name for name, fault in FAULTS.items() if fault.needs_shards and plan.shards == 1),
+        *(name for name, fault in FAULTS.items() if fault.needs_objects and not has_objects),
         *(() if "consul" in service_names(plan.service) else [AgentFaults.name]),
         *(() if has_objects and plan.nodes >= MIN_NODES_FOR_RECOVERY else [RecoverShards.name]),
     )
@@ -252,7 +246,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
     setting = replace(setting, is_sharded=options.shards > 1, has_objects=has_objects, has_consul=has_consul)
     faults = options.faults
     if any(quorum_sizes(name) is not None for name in protocols):
-        faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)
+        faults = tuple(name for name in faults if not FAULTS[name].changes_membership)
     shard_outages = (generate_shard_outage(seed),) if options.shards > 1 else ()
     return Plan(
         seed=seed,
