@@ -80,7 +80,7 @@ def to_finding(seed: int, check: str, error: BaseException) -> Finding:
 
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:
-    from quorate.lab.simulation.runner.run import PlanOptions, run_seed
+    from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
     from quorate.lab.simulation.runtime.plan import choose_size
 
     protocol, service = campaign.split("/")
@@ -94,7 +94,7 @@ def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation |
         options = replace(options, operations_per_s=EVENTUAL_OPERATIONS_PER_S)
     if duration_s is not None:
         options = replace(options, duration_s=duration_s)
-    return run_seed(seed, options).violation
+    return run(generate_plan(seed, options)).violation
 
 
 def _run_shop(seed: int) -> Violation | None:

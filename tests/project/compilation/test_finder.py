@@ -87,8 +87,8 @@ import json, sys
 if sys.argv[1] == "compiled":
     from quorate.common.compilation.finder import use_compiled_for_simulator
     use_compiled_for_simulator()
-from quorate.lab.simulation.runner.run import PlanOptions, run_seed
-outcome = run_seed(5, PlanOptions(service="all", duration_s=8.0))
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
+outcome = run(generate_plan(5, PlanOptions(service="all", duration_s=8.0)))
 print(json.dumps([outcome.digest, sys.modules["quorate.node.replication.driver"].__file__]))
 """
 

@@ -15,7 +15,7 @@ from quorate.lab.simulation.invariants.shards import (
     ShardInvariants,
     find_leftover,
 )
-from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run, run_seed
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.lab.simulation.runtime.plan import Injection, Plan, find_plan_error
 from quorate.lab.simulation.runtime.violation import Violation
 from quorate.lab.simulation.workloads.objects import restores
@@ -24,6 +24,7 @@ from quorate.services.objects.store.commands import Attempt, Command, Commit, De
 from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
 from tests.support.marks import soak
+from tests.support.simulation.seeds import run_seed
 
 ATTEMPT = Attempt(b"id", 0, 1)
 PREPARE = 1, Prepare(ATTEMPT, Commit(()))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions, run_seed
+from quorate.lab.simulation.runner.run import PlanOptions
 from quorate.lab.simulation.workloads.consul.checker import ConsulHistory, Hold, IndexedRead, SessionRecord
 from quorate.services.consul.api.request import _Read
 from tests.support.marks import integration
+from tests.support.simulation.seeds import run_seed
 
 
 @pytest.mark.parametrize("protocol", ["raft", *integration("paxos", "zab")])

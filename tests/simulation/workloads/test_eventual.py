@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from quorate.lab.simulation.runner.run import PlanOptions, run_seed
+from quorate.lab.simulation.runner.run import PlanOptions
 from quorate.lab.simulation.workloads.eventual.fixtures import Receipt, View
 from quorate.lab.simulation.workloads.eventual.history import (
     DataDirectory,
@@ -17,6 +17,7 @@ from quorate.lab.simulation.workloads.eventual.history import (
 )
 from quorate.services.objects.eventual.requests import Replicas
 from tests.support.marks import soak
+from tests.support.simulation.seeds import run_seed
 
 
 @pytest.mark.integration

@@ -6,11 +6,13 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
+import msgspec
+
 from quorate.lab.textbook.two_phase_commit.coordinator import Coordinator
 from quorate.lab.textbook.two_phase_commit.effects import Begin, RejectionReason
 from quorate.lab.textbook.two_phase_commit.messages import Address
 from quorate.lab.textbook.two_phase_commit.participant import Participant
-from quorate.lab.textbook.two_phase_commit.table import Add, Create, Read, decode_result, encode_operation
+from quorate.lab.textbook.two_phase_commit.table import Add, Create, Read, encode_operation
 from tests.support.two_phase_commit.checker import TransactionChecker
 from tests.support.two_phase_commit.environment import (
     CLIENT,
@@ -38,6 +40,11 @@ TABLES = {
 TOTAL_MONEY = INITIAL_BALANCE * CUSTOMERS
 OUTAGE_MS = 15_000
 """Thirty times as long as an in-doubt participant waits before it sends an inquiry."""
+
+
+def decode_result(result: bytes) -> list[int | None]:
+    """Return the value that each step's key had before that step."""
+    return msgspec.msgpack.decode(result, type=list[int | None])
 
 
 @dataclass(frozen=True, slots=True)

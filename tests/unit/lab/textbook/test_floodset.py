@@ -7,11 +7,15 @@ from itertools import chain, combinations, product
 
 import pytest
 
-from quorate.lab.textbook.floodset.floodset import run_floodset
+from quorate.lab.textbook.floodset.floodset import FloodSetResult, run_floodset
 from quorate.lab.textbook.floodset.late_message import run_late_message_scenario
 from quorate.lab.textbook.floodset.rounds import Crash, LateMessage
 
 GROUPS = [(processes, faults) for processes in range(1, 5) for faults in range(min(processes, 2) + 1)]
+
+
+def has_agreement(result: FloodSetResult) -> bool:
+    return len(set(result.decisions.values())) <= 1
 
 
 def distinct_values(processes: int) -> dict[int, str]:
@@ -48,7 +52,7 @@ def test_f_plus_one_rounds_reach_agreement_under_every_crash_schedule(processes:
         result = run_floodset(values, faults + 1, crashes)
         assert result.decisions.keys() == values.keys() - {crash.process for crash in crashes}
         assert len(set(result.seen.values())) <= 1, crashes
-        assert result.has_agreement
+        assert has_agreement(result)
 
 
 @pytest.mark.parametrize(("processes", "faults"), GROUPS)
@@ -78,7 +82,7 @@ def test_f_rounds_are_not_enough_for_f_crashes(processes: int, faults: int) -> N
 def test_f_rounds_are_enough_if_all_but_one_process_may_crash(processes: int) -> None:
     """The lower bound of f + 1 rounds applies only if there are at least f + 2 processes."""
     for crashes in schedules(processes, processes - 1, processes - 1):
-        assert run_floodset(distinct_values(processes), processes - 1, crashes).has_agreement
+        assert has_agreement(run_floodset(distinct_values(processes), processes - 1, crashes))
 
 
 # --- late messages ---------------------------------------------------------------------------
@@ -107,7 +111,7 @@ def late_messages(processes: int, rounds: int) -> list[LateMessage]:
 def test_late_message_instead_of_a_crash_preserves_agreement(processes: int, faults: int) -> None:
     for late in late_messages(processes, faults + 1):
         for crashes in schedules(processes, faults - 1, faults + 1):
-            assert run_floodset(distinct_values(processes), faults + 1, crashes, [late]).has_agreement
+            assert has_agreement(run_floodset(distinct_values(processes), faults + 1, crashes, [late]))
 
 
 def test_late_message_plus_a_crash_breaks_agreement_in_4_of_300_runs() -> None:
@@ -119,7 +123,7 @@ def test_late_message_plus_a_crash_breaks_agreement_in_4_of_300_runs() -> None:
     broken = [
         (late, crashes)
         for late, crashes in runs
-        if not run_floodset(distinct_values(3), 2, crashes, [late]).has_agreement
+        if not has_agreement(run_floodset(distinct_values(3), 2, crashes, [late]))
     ]
     only_2, only_3 = (Crash(1, 1, frozenset({2})),), (Crash(1, 1, frozenset({3})),)
     assert len(runs) == 300

@@ -283,11 +283,6 @@ def _protocols_of(protocol: str | None, service: str) -> frozenset[str]:
     return frozenset(parse_protocols(protocol, service_names(service)).values())
 
 
-def run_seed(seed: int, options: PlanOptions, *, record: bool = False) -> RunResult:
-    """Generate the plan for `seed` and execute it."""
-    return run(generate_plan(seed, options), record=record)
-
-
 def run(plan: Plan, *, record: bool = False, service: SimulatedService | None = None) -> RunResult:
     """Execute a plan and return its result. A violation is returned in the result, not raised.
 

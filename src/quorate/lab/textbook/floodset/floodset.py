@@ -41,10 +41,6 @@ class FloodSetResult:
     """The final set of each process that decided. It may include values that arrived after the decision."""
     deliveries: list[Delivery[frozenset[str]]]
 
-    @property
-    def has_agreement(self) -> bool:
-        return len(set(self.decisions.values())) <= 1
-
 
 def run_floodset(
     values: Mapping[NodeId, str],

@@ -47,13 +47,11 @@ _DECODER: Final = msgspec.msgpack.Decoder[tuple[Step, ...]](tuple[Step, ...])
 
 
 def encode_operation(*steps: Step) -> bytes:
-    """Encode steps as one operation. They run in order, and each sees the effects of the previous ones."""
+    """Encode steps as one operation. They run in order, and each sees the effects of the previous ones.
+
+    The operation's result is a MessagePack list of the value that each step's key had before that step.
+    """
     return msgspec.msgpack.encode(steps)
-
-
-def decode_result(result: bytes) -> list[int | None]:
-    """Return the value that each step's key had before that step. Raise `msgspec.DecodeError` if malformed."""
-    return msgspec.msgpack.decode(result, type=list[int | None])
 
 
 class IntegerTable:

@@ -25,8 +25,9 @@ from quorate.lab.textbook.two_phase_commit.records import (
     encode_record,
 )
 from quorate.lab.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
-from quorate.lab.textbook.two_phase_commit.table import Add, Create, Delete, Read, decode_result, encode_operation
+from quorate.lab.textbook.two_phase_commit.table import Add, Create, Delete, Read, encode_operation
 from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGE_DECODER, Environment
+from tests.support.two_phase_commit.shop import decode_result
 
 ORDERS, STOCK, PAYMENT = "orders", "stock", "payment"
 PARTICIPANTS = (ORDERS, STOCK, PAYMENT)

@@ -1,0 +1,11 @@
+"""Runs the simulation of one seed."""
+
+from __future__ import annotations
+
+from quorate.lab.simulation.runner.run import PlanOptions, generate_plan, run
+from quorate.lab.simulation.runtime.plan import RunResult
+
+
+def run_seed(seed: int, options: PlanOptions) -> RunResult:
+    """Generate the plan for `seed` and execute it."""
+    return run(generate_plan(seed, options))
