@@ -20,7 +20,7 @@ from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import format_addresses, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
 from quorate.node.group_manager import HostedService
-from quorate.node.host.allocator import tune_allocator
+from quorate.node.host.allocator import disable_protobuf_trim, tune_allocator
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import FdLimit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
@@ -63,6 +63,8 @@ def run_node(config: NodeConfig) -> int:
     configure_logging(config.log, config.node)
     tune_collector()
     tune_allocator()
+    if config.disable_protobuf_trim:
+        disable_protobuf_trim()
     # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/internals/storage.md,
     # "How to sync").
     sys.setswitchinterval(0.0005)

@@ -224,6 +224,7 @@ class StatusReporter:
             ca_expiries_s={listener: files.ca_expiries_s for listener, files in tls.items()},
             tls_errors={listener: files.error for listener, files in tls.items() if files.error},
             event_loop_max_stall_ms=round(self._monitor.loop_lag.max_stall_ms, 3),
+            event_loop_recent_stalls=self._monitor.loop_lag.recent_stalls,
             endpoints={
                 "peer": str(config.listen.peer),
                 "admin": str(config.listen.admin),

@@ -132,6 +132,15 @@ def test_different_settings_fail_without_revealing_secrets(make_cluster: MakeClu
     assert "sssss" not in doctor(cluster, "--json").output
 
 
+def test_protobuf_is_patched_only_on_the_node_that_asks_for_it(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(2)
+    reconfigure(cluster.node(1), disable_protobuf_trim=True)
+    cluster.start()
+    assert wait_for(cluster, "configuration", "warn") == "disable_protobuf_trim is false on node 0 but true on node 1"
+    cluster.node(1).wait_for_log("protobuf no longer calls malloc_trim")
+    assert "disable_protobuf_trim" not in cluster.node(0).log_text()
+
+
 def test_different_object_code_fails(make_cluster: MakeCluster, tmp_path: Path) -> None:
     code = tmp_path / "bank.py"
     code.write_text(Path(bank.__file__).read_text())

@@ -36,6 +36,7 @@ from quorate.node.config.config import StorageConfig
 from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
 from quorate.node.host.memory_limit import needed_memory_bytes
 from quorate.node.monitoring.conditions import BACKUP_FAILING, DISK_FULL, DISK_HUNG, NOT_MEMBER
+from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S
 from quorate.services.registry import SERVICES
 
 EXPIRY_FAILURE_S = 14 * 86_400
@@ -46,7 +47,11 @@ FREE_SPACE_WARNING_BYTES = 1 << 30
 MAX_CLOCK_SKEW_MS = 1_000
 QUOTA_WARNING_RATIO = 0.8
 """The alert `QuorateQuotaNearlyReached` has the same threshold."""
+TRIM_WARNING_STALLS = 10
+TRIM_WARNING_BYTES = 64 << 20
+"""With a smaller etcd store, `malloc_trim` is unlikely to be the cause of stalls."""
 MACHINE_DEPENDENT = (
+    "disable_protobuf_trim",
     "storage",
     "limits.memory_bytes",
     "limits.max_connections",
@@ -388,7 +393,22 @@ def _check_memory(survey: Survey) -> Iterator[Finding]:
                 f"limit is {format_bytes(status.memory_limit_bytes)}",
                 f"give it more memory, or lower {' or '.join([*settings, 'limits.memory_bytes'])}",
             )
+        yield from _check_protobuf_trim(status)
     yield Finding(Result.OK, "the quotas have room, and fit into the memory of every node")
+
+
+def _check_protobuf_trim(status: NodeStatus) -> Iterator[Finding]:
+    """Recommend `disable_protobuf_trim` for a node that has a large etcd store and stalls often."""
+    quota = status.quotas.get("etcd")
+    if quota is None or quota.used_bytes < TRIM_WARNING_BYTES or (status.settings or {}).get("disable_protobuf_trim"):
+        return
+    if status.event_loop_recent_stalls >= TRIM_WARNING_STALLS:
+        yield Finding(
+            Result.WARN,
+            f"node {status.node} stalled {status.event_loop_recent_stalls} times in {RECENT_WINDOW_S // 60} minutes, "
+            "possibly because protobuf trims the heap of its large etcd store",
+            "on Linux with glibc, set `disable_protobuf_trim = true` (docs/operations/tuning.md#large-etcd-stores)",
+        )
 
 
 def _check_clock_skew(survey: Survey) -> Iterator[Finding]:

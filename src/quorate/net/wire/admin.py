@@ -471,6 +471,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     tls_errors: Mapping[str, str] = {}
     """Maps each listener that has refused the current content of its certificate, key or CA file to the reason."""
     event_loop_max_stall_ms: float = 0.0
+    event_loop_recent_stalls: int = 0
+    """The number of event loop stalls of at least 50 ms in the last ten minutes."""
     endpoints: Mapping[str, str] = {}
 
     def services(self) -> list[str]:

@@ -317,6 +317,11 @@ class NodeConfig:
     `etcd`, `objects`, `consul` and `dns`, or `true` for all. Otherwise a listener on a non-loopback address requires
     TLS, which `dns` does not support.
     """
+    disable_protobuf_trim: bool = field(default=False, metadata={"expected": "true or false"})
+    """Whether to stop the protobuf library from calling glibc's `malloc_trim`, which can stall a node with a large etcd
+    store. The node then patches that library in its own memory at startup, and logs a warning if it cannot. Set this if
+    `quorate doctor` recommends it.
+    """
     admin: AdminConfig = field(default_factory=AdminConfig)
     audit: AuditConfig = field(default_factory=AuditConfig)
     outbound: OutboundConfig = field(default_factory=OutboundConfig)
@@ -572,6 +577,7 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
         *([f"join = {str(config.join).lower()}"] if config.join is not None else []),
         *([f"secret_file = {toml_value(config.secret_file)}"] if config.secret_file is not None else []),
         *([f"insecure = {toml_value(config.insecure)}"] if config.insecure else []),
+        *(["disable_protobuf_trim = true"] if config.disable_protobuf_trim else []),
         "",
         "[members]",
         *(f'{node} = "{address}"' for node, address in sorted(config.members.items())),

@@ -48,16 +48,29 @@ def tune_allocator() -> None:
     # Faulting pages in again took a third of the CPU time of listing 500 keys. After a mapped block is freed, glibc
     # serves smaller ones from its heap, and keeps up to twice that size free (`M_MMAP_THRESHOLD` in mallopt(3)).
     bytes(HEAP_BUFFER_BYTES)
+
+
+def disable_protobuf_trim() -> None:
+    """Apply the setting `disable_protobuf_trim`, and log whether that succeeded.
+
+    A failure does not stop the node, which is only slower without the patch.
+    """
     try:
-        _disable_protobuf_trimming()
-    except (ImportError, AttributeError):
-        pass  # This is not glibc, or protobuf has no extension module.
+        problem = "" if _redirect_malloc_trim() else "this version of protobuf has no pointer to malloc_trim"
+    except ImportError as error:
+        problem = f"it needs ctypes and protobuf's extension module: {error}"
+    except AttributeError:
+        problem = "the C library has no malloc_trim"
     except OSError as error:
-        _log.warning("cannot stop protobuf from calling malloc_trim, which may stall a large etcd store: %s", error)
+        problem = f"cannot patch the memory of this process: {error}"
+    if problem:
+        _log.warning("disable_protobuf_trim has no effect: %s", problem)
+    else:
+        _log.info("disable_protobuf_trim: protobuf no longer calls malloc_trim")
 
 
-def _disable_protobuf_trimming() -> None:
-    """Redirect the `malloc_trim` calls of protobuf's extension module to a function that does nothing.
+def _redirect_malloc_trim() -> bool:
+    """Make protobuf's extension module call a no-op instead of `malloc_trim`, and return whether it was patched.
 
     The module calls `malloc_trim` after freeing 10,000 blocks, which is every few thousand etcd transactions, and has
     no setting for it. Each call visits every large free block of the whole process. After a compaction of 1.5 million
@@ -74,6 +87,7 @@ def _disable_protobuf_trimming() -> None:
 
     libc = ctypes.CDLL(None)
     original, replacement = (bytes(ctypes.cast(each, ctypes.c_void_p)) for each in (libc.malloc_trim, libc.labs))
+    is_patched = False
     with open("/proc/self/mem", "r+b", buffering=0) as memory:
         for page in _data_pages(Path(_message.__file__)):
             memory.seek(page)
@@ -81,6 +95,8 @@ def _disable_protobuf_trimming() -> None:
             if offset >= 0 and offset % len(original) == 0:
                 memory.seek(page + offset)
                 memory.write(replacement)
+                is_patched = True
+    return is_patched
 
 
 def _data_pages(library: Path) -> Iterator[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -16,6 +17,7 @@ IDLE_CPU_FRACTION: Final = 0.1
 """The process counts as idle while the loop's thread uses less than this fraction of one CPU."""
 STALL_THRESHOLD_MS: Final = 50.0
 """Lag of at least this length is reported as a stall. Shorter delays are normal on a busy node and harmless."""
+RECENT_WINDOW_S: Final = 600
 
 
 class LoopLagMonitor:
@@ -25,6 +27,8 @@ class LoopLagMonitor:
         """Create a monitor that calls `on_stall(lag_ms)` on the loop after a stall of `STALL_THRESHOLD_MS` or more."""
         self.max_stall_ms = 0.0
         self._on_stall = on_stall
+        self._stall_times_s: deque[float] = deque()
+        """The loop's time at the end of each recent stall."""
         self._cpu_clock: Callable[[], float] = time.thread_time
         self._cpu_time_s = 0.0
         """This thread's CPU time when the timer was last scheduled."""
@@ -44,6 +48,11 @@ class LoopLagMonitor:
     def reset(self) -> None:
         self.max_stall_ms = 0.0
 
+    @property
+    def recent_stalls(self) -> int:
+        """The number of stalls in the last `RECENT_WINDOW_S`."""
+        return len(self._stall_times_s)
+
     def _schedule_timer(self) -> None:
         loop = asyncio.get_running_loop()
         cpu_time_s = self._cpu_clock()
@@ -54,8 +63,12 @@ class LoopLagMonitor:
         self._timer = loop.call_at(due_s, self._on_timer, due_s)
 
     def _on_timer(self, due_s: float) -> None:
-        lag_ms = (asyncio.get_running_loop().time() - due_s) * 1000
+        now_s = asyncio.get_running_loop().time()
+        lag_ms = (now_s - due_s) * 1000
         self.max_stall_ms = max(self.max_stall_ms, lag_ms)
         self._schedule_timer()
+        while self._stall_times_s and self._stall_times_s[0] < now_s - RECENT_WINDOW_S:
+            self._stall_times_s.popleft()
         if lag_ms >= STALL_THRESHOLD_MS:
+            self._stall_times_s.append(now_s)
             self._on_stall(lag_ms)

@@ -99,6 +99,21 @@ def test_broken_link_between_followers_is_a_warning(reporter: int, peer: int) ->
     assert (finding.result, finding.message) == (Result.WARN, "the link between node 1 and node 2 is broken")
 
 
+@pytest.mark.parametrize(
+    ("stalls", "used_mib", "is_set", "expected"),
+    [(10, 64, False, {"memory": Result.WARN}), (9, 64, False, {}), (10, 63, False, {}), (10, 64, True, {})],
+)
+def test_disable_protobuf_trim_is_recommended_for_a_large_store_that_stalls(
+    stalls: int, used_mib: int, is_set: bool, expected: dict[str, Result]
+) -> None:
+    cluster = FakeCluster()
+    quota = {"used_bytes": used_mib << 20, "limit_bytes": 1 << 30, "own_limit_bytes": 1 << 30}
+    for node in cluster.nodes:
+        cluster.statuses[node].update(quotas={"etcd": quota}, event_loop_recent_stalls=stalls)
+        cluster.statuses[node]["settings"].update(disable_protobuf_trim=is_set)
+    assert problems(cluster) == expected
+
+
 def test_own_certificate_is_checked() -> None:
     assert problems(FakeCluster(), {"--cert": [-1]}) == {"certificates": Result.FAIL}
     assert problems(FakeCluster(), {"--ca": []}) == {"certificates": Result.UNKNOWN}

@@ -298,6 +298,7 @@ def configs(draw: st.DrawFn) -> NodeConfig:
                     [{}, {"tls": {"cert": "c", "key": "k"}}, {"tls": {"cert": "c", "key": "k", "client_ca": '"'}}]
                 )
             ),
+            "disable_protobuf_trim": draw(st.booleans()),
             "timing": section(TimingConfig, "election_timeout_ms"),
             "limits": section(LimitsConfig, "max_connections", "max_log_cache_bytes", "leader_wait_timeout_ms"),
             "storage": section(StorageConfig, "snapshot_threshold_bytes"),
@@ -329,6 +330,7 @@ def test_problems_of_all_declared_settings_are_reported_together() -> None:
         "data": "",
         "join": "yes",
         "secret_file": 1,
+        "disable_protobuf_trim": "yes",
         "placement": {"host": "a b", "zone": "a/b", "rebuild_delay_s": -1},
         "admin": {"operator_token_file": 1, "allowed_hosts": [1]},
         "audit": {"file": "", "requests": ["all"]},

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only 
 
 PROGRAM = """
 from quorate.net.wire.etcd.etcd_pb2 import PutRequest
-from quorate.node.host.allocator import HeapTrimmer, tune_allocator
+from quorate.node.host.allocator import HeapTrimmer, disable_protobuf_trim, tune_allocator
 from quorate.node.host.memory_limit import read_anonymous_bytes
 
 values = [b"x" * size for size in [64 << 10] * 1_024]
@@ -29,10 +29,29 @@ def releases_memory(setup: str, action: str) -> bool:
 
 
 @pytest.mark.integration
-def test_protobuf_trims_the_heap_unless_the_allocator_is_tuned() -> None:
+def test_protobuf_trims_the_heap_unless_that_is_disabled() -> None:
     action = "for _ in range(20_000): PutRequest(key=b'k')"
-    assert releases_memory("", action), "protobuf no longer trims the heap, so the workaround can be removed"
-    assert not releases_memory("tune_allocator()", action)
+    assert releases_memory("tune_allocator()", action), (
+        "protobuf no longer trims the heap, so the workaround can be removed"
+    )
+    assert not releases_memory("disable_protobuf_trim()", action)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("setup", "reason"),
+    [
+        ("patch()", "this version of protobuf has no pointer to malloc_trim"),
+        ("import sys; sys.modules['ctypes'] = None", "it needs ctypes"),
+        ("import ctypes; ctypes.CDLL = lambda name: None", "the C library has no malloc_trim"),
+        ("import builtins, os; builtins.open = lambda *a, **k: os.open('', 0)", "cannot patch the memory"),
+    ],
+)
+def test_warning_explains_why_protobuf_was_not_patched(setup: str, reason: str) -> None:
+    program = f"from quorate.node.host.allocator import disable_protobuf_trim as patch; {setup}; patch()"
+    log = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stderr
+    assert log.count("\n") == 1
+    assert log.startswith(f"disable_protobuf_trim has no effect: {reason}")
 
 
 @pytest.mark.integration

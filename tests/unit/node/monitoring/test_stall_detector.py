@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from unittest.mock import patch
 
-from quorate.node.monitoring.loop_lag import LoopLagMonitor
+from quorate.node.monitoring.loop_lag import RECENT_WINDOW_S, LoopLagMonitor
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import (
     ELECTION_COOLDOWN_MS,
@@ -330,8 +331,25 @@ def test_monitor_detects_a_stall_of_a_real_event_loop() -> None:
         while loop.time() < until_s:
             pass
         await asyncio.sleep(0.02)
-        monitor.stop()
         assert monitor.max_stall_ms == max(stalls_ms)
+        assert monitor.recent_stalls == len(stalls_ms)
+        monitor.stop()
 
     asyncio.run(block_loop())
     assert max(stalls_ms) >= 100
+
+
+def test_monitor_counts_only_recent_stalls() -> None:
+    async def count_stalls() -> list[int]:
+        counts, monitor = [], LoopLagMonitor(lambda stall_ms: None)
+        with patch.object(asyncio.get_running_loop(), "time", return_value=0.0) as clock:
+            monitor.start()
+            for now_s in (1, 2, RECENT_WINDOW_S + 1.5, 3 * RECENT_WINDOW_S):
+                clock.return_value = now_s
+                for _ in range(2):  # The timer runs after this task.
+                    await asyncio.sleep(0)
+                counts.append(monitor.recent_stalls)
+        monitor.stop()
+        return counts
+
+    assert asyncio.run(count_stalls()) == [1, 2, 2, 1]
