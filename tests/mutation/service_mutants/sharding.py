@@ -62,10 +62,10 @@ MUTANTS: Final = (
         "Exactly once: each node chooses its own primary for a transaction, so a retry commits through another one",
         Change(
             _FORWARDER,
-            "        return self._locator.owner(request_slot(target, call)) if",
-            """        if self._locator.is_sharded and not target.type_name:
+            "        return FIRST_SHARD if self._locator.is_all_local",
+            """        if not self._locator.is_all_local and not target.type_name:
             return self._locator.owner(key_slot(f"{call.request_id}/{self._host.node_id}"))
-        return self._locator.owner(request_slot(target, call)) if""",
+        return FIRST_SHARD if self._locator.is_all_local""",
         ),
         Change(
             _EXECUTOR,
@@ -204,7 +204,6 @@ MUTANTS: Final = (
         "deletion_keeps_named_task",
         "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
         Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED:", "if False:"),
-        Change(_STORE, "if commit.reads and self.is_marked(key) and", "if False and"),
         check="cancelled tasks",
     ),
     _mutant(

@@ -66,7 +66,7 @@ class MoveObstacle(enum.IntEnum):
             MoveObstacle.QUOTA: f"they would exceed the storage quota of shard {target}",
             MoveObstacle.DISK_FULL: f"a disk of shard {target} is full",
             MoveObstacle.PURGE: f"shard {target} is still deleting the rows of an earlier move",
-            MoveObstacle.LOCKS: "they are locked by a prepared transaction, or their tasks are being converted",
+            MoveObstacle.LOCKS: "they are locked by a prepared transaction",
         }
         return f"slots cannot move from shard {source} to shard {target} yet: {reasons[self]}"
 

@@ -3,7 +3,7 @@
 It offers four operations:
 
 - `call` runs a method on its shard's leader, or on any replica if the caller declares it read-only.
-- `run` runs a transaction. It starts on this node until the service is sharded, and then on its primary slot's leader.
+- `run` runs a transaction. It goes to its primary slot's leader, unless this node's replica owns all slots.
 - `list` returns a page of the keys of a class's objects, from all shards.
 - `delete` deletes an object.
 
@@ -182,10 +182,6 @@ class ObjectsRouter:
         """See `NewerCodeClient.find_catalogue`."""
         return await self.newer_code.find_catalogue(name)
 
-    def _only_shard(self) -> ShardFrontend | None:
-        """Return the local replica if the service is not sharded. Requests then start on it instead of on a leader."""
-        return None if self.locator.is_sharded else self.shards.get(FIRST_SHARD)
-
     def awaited_shards(self) -> dict[ShardId, None]:
         """Return the shards from which this node is waiting for a response."""
         return dict.fromkeys([*self._forwarder.awaited_shards(), *self.client.awaited_shards()])
@@ -216,22 +212,13 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
-        shard = self._only_shard()
-        is_checked = shard is not None and bool(call.request_id) and shard.is_cache_full_for(call)
-        is_blocked = shard is not None and (is_checked or not shard.has_capacity.is_set())
-        if not is_blocked and read_options is None:
+        if read_options is None:
             self._forwarder.submit(target, call, timeout_s, on_result, is_retry=is_retry)
             return
         if call.request_id:
             make_result_key(call.request_id)
-        start = partial(self._forwarder.submit, target, call, timeout_s, on_result, is_retry=is_retry)
-        if read_options is not None and not is_checked:
-            on_read = partial(_respond_or_forward, on_result, start)
-            start = partial(self._reads.submit, target, call, read_options, timeout_s, on_read)
-        if shard is not None and is_blocked:
-            self._tasks.spawn(_start_if_admitted(shard, call, timeout_s, start, on_result))
-        else:
-            start()
+        forward = partial(self._forwarder.submit, target, call, timeout_s, on_result, is_retry=is_retry)
+        self._reads.submit(target, call, read_options, timeout_s, partial(_respond_or_forward, on_result, forward))
 
     async def call(
         self,
@@ -302,15 +289,21 @@ class ObjectsRouter:
         return await self._execute(target, Call("", DELETION.arguments, request_id, caller=caller), is_retry, timeout_s)
 
     async def _execute(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
-        """Run a deletion, or a transaction if the target's class name is empty. Generate an id if there is none."""
-        shard = self._only_shard()
-        if shard is None:
+        """Run a deletion, or a transaction if the target's class name is empty. Generate an id if there is none.
+
+        If this node has a replica of the only shard, the request starts on it. That is only an optimization, which
+        saves the leader's CPU: whenever the replica cannot simply proceed, the request goes to the leader.
+        """
+        shard = self.shards[FIRST_SHARD] if self.locator.is_all_local else None
+        if (
+            shard is None
+            or not (shard.has_capacity and shard.has_caught_up)
+            or shard.group.leadership.leader is None
+            or (call.request_id and shard.is_cache_full_for(call))
+        ):
             return await self._forward(target, call, is_retry, timeout_s)
-        await shard.has_capacity.wait()
         if call.request_id:
-            is_checked = shard.is_cache_full_for(call)
-            rejection = await shard.check_admission(call, timeout_s) if is_checked else None
-            return rejection or await self._execute_locally(shard, target, call, is_retry, timeout_s)
+            return await self._execute_locally(shard, target, call, is_retry, timeout_s)
         request_ids = self._forwarder.request_ids
         for _ in range(MAX_ID_ATTEMPTS):
             call = msgspec.structs.replace(call, request_id=request_ids.generate(shard.shard_id)[0])
@@ -322,7 +315,7 @@ class ObjectsRouter:
     async def _execute_locally(
         self, shard: ShardFrontend, target: ObjectName, call: Call, is_retry: bool, timeout_s: float
     ) -> RequestResult:
-        """Run a request on the only shard. Forward it if the first reshard takes its slot away in the meantime."""
+        """Run a request on this node's replica, and forward it if the replica refuses its slot."""
         start_ms = shard.group.now_ms()
         result = await shard.run(target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=False)
         if result.problem is None or result.problem.code != WRONG_SHARD:
@@ -339,13 +332,15 @@ class ObjectsRouter:
     # --- services.sharded.Router -----------------------------------------------------------------------
 
     def create_frontend(self, shard: ShardId, store: ObjectsStore, group: Group) -> ShardFrontend:
-        frontend = self.shards[shard] = self.locator.local[shard] = ShardFrontend(shard, store, group, self._context)
+        frontend = self.shards[shard] = ShardFrontend(shard, store, group, self._context)
+        self.locator.add_replica(shard, frontend)
         return frontend
 
     def _detach(self, frontend: ShardFrontend) -> None:
         shard = frontend.shard_id
         if self.shards.get(shard) is frontend:
-            del self.shards[shard], self.locator.local[shard]
+            del self.shards[shard]
+            self.locator.remove_replica(shard)
             self.client.on_local_change(shard)
             self.locator.on_local_change(shard)
 
@@ -363,8 +358,6 @@ class ObjectsRouter:
         await self._activities.finish()
 
     async def stop(self) -> None:
-        for shard in self.shards.values():
-            shard.has_capacity.set()
         self.schemas.stop()
         await self.listener.stop()
         self.eventual.stop()
@@ -470,10 +463,6 @@ class ObjectsRouter:
         A new shard inherits the pause with its slots. So this continues until this node's map names the target of
         every move that a shard took part in before it resumed.
         """
-        if (shard := self._only_shard()) is not None:
-            is_enabled = await shard.enable_outbound()
-            if not is_enabled or not shard.store.ownership.version:
-                return is_enabled
         request = SubmitCommand(msgspec.msgpack.encode(EnableOutbound()))
         resumed: dict[ShardId, None] = {}
         move_version = 0
@@ -554,23 +543,6 @@ class ObjectsRouter:
             "workers_failing": int(self._worker.is_failing()),
             **self.eventual.stats(),
         }
-
-
-async def _start_if_admitted(
-    shard: ShardFrontend,
-    call: Call,
-    timeout_s: float,
-    start: Callable[[], None],
-    on_result: Callable[[RequestResult], None],
-) -> None:
-    """Start a call once its id has been admitted and the shard has capacity."""
-    if call.request_id and shard.is_cache_full_for(call):
-        rejection = await shard.check_admission(call, timeout_s)
-        if rejection is not None:
-            on_result(rejection)
-            return
-    await shard.has_capacity.wait()
-    start()
 
 
 def _respond_or_forward(

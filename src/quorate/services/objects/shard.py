@@ -115,9 +115,8 @@ class ShardFrontend:
             self, worker, context.schemas, context.config.scheduler, self.call_queues.is_leader
         )
         self.mover: Final = SlotMover(self, context.host, context.client, context.locator, context.config.scheduler)
-        self.has_capacity: Final = asyncio.Event()
-        """Cleared while too many commits are waiting, to apply backpressure."""
-        self.has_capacity.set()
+        self.has_capacity = True
+        """False while too many commits are waiting, to apply backpressure."""
         self.has_caught_up = False
         """Whether the replica has applied everything that was committed before it started."""
         self._transfer_at_ms = 0
@@ -168,7 +167,7 @@ class ShardFrontend:
     def is_cache_full_for(self, call: Call) -> bool:
         """Return whether the id is opaque and new while the cache has no room for the caller, on this replica.
 
-        Such a request has to pass `check_admission` first. An invalid id may raise `ValueError`.
+        Such a request has to pass `_check_admission` first. An invalid id may raise `ValueError`.
         """
         store = self.store
         if not len(store.results.opaque_index):
@@ -181,7 +180,7 @@ class ShardFrontend:
             return False
         return not store.results.callers.has_room_for(call.caller or "", limit_bytes)
 
-    async def check_admission(self, call: Call, timeout_s: float) -> RequestResult | None:
+    async def _check_admission(self, call: Call, timeout_s: float) -> RequestResult | None:
         """Return the error for an opaque id that cannot be accepted, or None.
 
         The check follows a read index, because a lagging replica must not reject the retry of a known key.
@@ -199,12 +198,9 @@ class ShardFrontend:
     def execute(self, queued: QueuedCall) -> None:
         """Execute a method call, transaction or deletion that was sent to this node as the shard's leader.
 
-        Until the service is sharded, the node that received the request has already applied backpressure and checked
-        its id. Afterwards that node may have no replica, so the leader does both.
+        The leader applies backpressure and checks the id, because the node that received it may have no replica.
         """
-        if not self.context.locator.is_sharded:
-            self._execute_admitted(queued)
-        elif not self.has_capacity.is_set():
+        if not self.has_capacity:
             queued.respond(refused())
         elif queued.result_key >= OPAQUE_PREFIX and self.is_cache_full_for(queued.call):
             self.spawn(self._execute_if_admitted(queued))
@@ -212,7 +208,7 @@ class ShardFrontend:
             self._execute_admitted(queued)
 
     async def _execute_if_admitted(self, queued: QueuedCall) -> None:
-        rejection = await self.check_admission(queued.call, self._remaining_s(queued))
+        rejection = await self._check_admission(queued.call, self._remaining_s(queued))
         # The execution refuses a slot that is not owned. Its new owner may have room, or know the id.
         if rejection is None or not self.store.ownership.owns(request_slot(queued.target, queued.call)):
             self._execute_admitted(queued)
@@ -252,7 +248,9 @@ class ShardFrontend:
     ) -> Awaitable[RequestResult]:
         """Run a deletion, or a transaction if the target's class name is empty. See `TransactionExecutor.run`."""
         if target.type_name:
-            return delete_object(self.store, self.group, target, call, is_retry=is_retry, timeout_s=timeout_s)
+            return delete_object(
+                self.store, self.group, target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only
+            )
         return self.transactions.run(
             target.key,
             call.arguments,
@@ -288,7 +286,6 @@ class ShardFrontend:
         self.has_caught_up = True
 
     async def stop(self) -> None:
-        self.has_capacity.set()
         self.context.detach(self)
         self.read_only_calls.stop()
         self.task_scheduler.stop()
@@ -327,9 +324,12 @@ class ShardFrontend:
     def on_message(self, sender: NodeId, message: bytes) -> None:
         raise ValueError("messages of the objects service are addressed to its router, not to a shard")
 
+    def _on_backlog_drained(self) -> None:
+        self.has_capacity = True
+
     def tick(self, now_ms: int) -> None:
-        if self.group.defer_if_backlogged(COMMIT_FLOW, self.has_capacity.set):
-            self.has_capacity.clear()
+        if self.group.defer_if_backlogged(COMMIT_FLOW, self._on_backlog_drained):
+            self.has_capacity = False
         self.call_queues.tick()
         self.participant.tick(self.context.host.is_reachable)
         self.resolver.tick(now_ms)
@@ -345,10 +345,6 @@ class ShardFrontend:
             # code.
             self._transfer_at_ms = now_ms + 5 * CODE_LOAD_GRACE_MS
             self.group.transfer_leadership("the code for its objects is not loaded")
-
-    async def enable_outbound(self) -> bool:
-        """Resume outbound requests after a restore."""
-        return await self.task_scheduler.enable_outbound()
 
     def data_browser(self) -> None:
         """Return None, because the router's browser covers all shards."""

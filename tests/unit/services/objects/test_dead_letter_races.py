@@ -53,14 +53,11 @@ def test_new_cluster_keeps_dead_letters_from_its_first_moment() -> None:
     assert [task.state for task in list_tasks(SlowReceiver(WEBHOOK, responses=((0, 401),)))] == ["failed"]
 
 
-def test_named_call_that_runs_during_the_first_reshard_takes_effect_once() -> None:
+def test_named_call_that_runs_during_a_reshard_takes_effect_once() -> None:
     cluster = SlowReceiver()
     cluster.sleep(1.5)
-    store = cluster.shard(cluster.leader).store
     cluster.schedule(*[Task(TaskSpec(0, "/cell/apples/add", b'{"n": 1, "takes_s": 0.8}', name=name)) for name in "abc"])
-    key = store.tasks.rows.keys(b"", None, 3)[-1]
     cluster.start_reshard(2)
-    cluster.wait_until(lambda: store.is_marked(key))
     cluster.wait_until(lambda: cluster.is_resharded(2) and not list_tasks(cluster))
     assert cluster.count() == 3
 

@@ -255,7 +255,7 @@ def test_requests_without_a_quorum_fail_as_not_executed(cluster: Cluster) -> Non
         cluster.nodes.kill(other)
     cluster.simulation.run_until(cluster.simulation.now_s + 3)
     frontend = cluster.frontend(node)
-    message = "not executed: there is no leader"
+    message = "not executed: shard 0 has no leader that this node can reach; it may have lost its quorum"
     for operation in (
         frontend.call(APPLES, "add", b'{"n":1}', timeout_s=1),
         frontend.run("move", b'{"source":"apples","to":"pears","n":1}', timeout_s=1),

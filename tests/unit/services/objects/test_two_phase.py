@@ -142,9 +142,9 @@ def test_draining_slot_grants_no_locks_but_accepts_commits_and_decisions() -> No
     apply(store, Prepare(held, Commit(((A, 0),))))
     store.ownership.set_state(*slot_range(0), SlotState.DRAINING)
     assert reasons(store, Prepare(attempt_at(B, b"2"), Commit(((A, 0),)))) == [AbortReason.LOCKED]
-    assert not store.can_release(*slot_range(0))
+    assert store.prepared.touches(*slot_range(0))
     assert reasons(store, Resolve(held.id, True), write(A), primary(attempt_at(A), write(A))) == [None] * 3
-    assert store.can_release(*slot_range(0))
+    assert not store.prepared.touches(*slot_range(0))
 
 
 def test_restored_shard_keeps_its_locks_and_resolves_them() -> None:
@@ -179,16 +179,10 @@ def test_task_cannot_complete_while_its_name_or_its_owners_deletion_is_locked() 
     assert reasons(store, completion) == [None]
 
 
-def test_task_from_before_the_first_reshard_gets_a_marker_and_both_rows_move() -> None:
+def test_task_on_the_only_shard_has_a_marker_that_moves_separately() -> None:
     source, target = ObjectsStore(), sharded_stores()[1]
     apply(source, Commit((), tasks=(named_call(name_on(0), B),)))
-    [old_id] = source.tasks.rows.keys(b"", None, 9)
-    source.ownership.set_state(*slot_range(1), SlotState.DRAINING)
-    assert not source.can_release(*slot_range(1))
-    apply(source, Sweep(0))
-    assert source.can_release(*slot_range(1)) and source.tasks.is_pending(old_id)
-    without_claim = Commit(((B, 0),), ((B, b"new"),), completed_tasks=(old_id.decode(),))
-    assert reasons(source, without_claim) == [AbortReason.TASK_NOT_PENDING]
+    assert len(source.tasks) == 2
     source.ownership.set_state(*slot_range(1), SlotState.NOT_OWNED)
     keys = source.tasks.rows.keys(b"", None, 9)
     rows = source.tasks.export_slots(keys, *slot_range(1))

@@ -12,7 +12,7 @@ the state may be stale. The results are returned only if a read index succeeds a
 
 A transaction that has had a conflict also waits in the queues of its objects (`TransactionLock`).
 
-In a sharded service, a prepared transaction may hold a lock on an object (`store.locks`). The queue then waits until
+A prepared transaction may hold a lock on an object (`store.locks`). The queue then waits until
 the lock is released: before running a batch if it is a write lock, and after a refused commit otherwise. If the shard
 no longer owns the object's slot, the calls are refused, and their senders find the new owner.
 
@@ -477,8 +477,7 @@ class CallQueues:
     def _respond_if_finished(self, queued: QueuedCall) -> bool:
         """Respond and return True if the call has already taken effect or can no longer do so."""
         if queued.task_id:
-            # If the first reshard has marked the task, the scheduler starts it again through `task_delivery`.
-            if not self._store.tasks.is_pending(queued.task_id) or self._store.is_marked(queued.task_id):
+            if not self._store.tasks.is_pending(queued.task_id):
                 self._respond(queued, RequestResult())
                 return True
             return False

@@ -15,6 +15,7 @@ from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
     RequestResult,
     locked_reason,
+    no_quorum_reason,
     outcome_unknown,
     replay_cached_result,
     session_token,
@@ -42,14 +43,24 @@ def is_deletion(call: Call) -> bool:
 
 
 async def delete_object(
-    store: ObjectsStore, group: Group, target: ObjectName, call: Call, *, is_retry: bool, timeout_s: float
+    store: ObjectsStore,
+    group: Group,
+    target: ObjectName,
+    call: Call,
+    *,
+    is_retry: bool,
+    timeout_s: float,
+    local_only: bool,
 ) -> RequestResult:
-    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
+    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid.
+
+    Unless `local_only`, a replica that knows no leader or is stopping refuses the slot, and the caller forwards it.
+    """
     key, result_key, in_doubt, reason = (
         object_key(target),
         make_result_key(call.request_id),
         False,
-        "there is no leader",
+        "",
     )
     fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
@@ -64,6 +75,9 @@ async def delete_object(
                 if not store.results.is_in_window(result_key):
                     return outcome_unknown() if in_doubt else too_old(store, group.wall_ms())
                 if group.leadership.leader is None:
+                    if not local_only:
+                        return wrong_shard(in_doubt)
+                    reason = no_quorum_reason(store.shard)
                     # A command submitted now could be executed after its caller has timed out.
                     await asyncio.sleep(LEADER_POLL_S)
                     continue
@@ -92,8 +106,10 @@ async def delete_object(
                     reason = locked_reason(store.shard, key)
                     if store.locks.is_locked(result.key):
                         await next_release(store.locks, result.key)
+                elif result is RejectReason.STOPPING and not local_only:
+                    return wrong_shard(in_doubt)
                 elif isinstance(result, RejectReason):
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)
     except TimeoutError:
-        return outcome_unknown() if in_doubt or is_retry else unavailable(reason)
+        return outcome_unknown() if in_doubt or is_retry else unavailable(reason or "the request timed out")

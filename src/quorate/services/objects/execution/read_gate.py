@@ -29,7 +29,7 @@ class ReadGate:
         self._shard: Final = shard
         self._group: Final = group
         self.map_version: Final = map_version
-        """Returns the version of this node's slot map, which is 0 until the service is sharded."""
+        """Returns the version of this node's slot map."""
         self._confirmed_version = 0
         """The newest map version that this node had when it began a read index that has completed."""
 

@@ -111,8 +111,8 @@ class ReadOnlyCalls:
     ) -> None:
         """Start a read-only call.
 
-        `on_result` receives None if the call has effects and must go to the leader instead. In a sharded service
-        it may receive a refusal, after which another replica or another shard must be tried.
+        `on_result` receives None if the call has effects and must go to the leader instead. It may also receive a
+        refusal, after which another replica or another shard must be tried.
         """
         read = _PendingRead(target, call, read_options, self._group.now_ms() / 1000 + timeout_s, on_result)
         self._pending[read] = None

@@ -11,8 +11,8 @@ Replicas accept writes independently, so they cannot deduplicate retries. A writ
 rejected, unless `quorate-attempt: 1` marks it as a first attempt. A client that wrongly relies on deduplication then
 gets an error instead of a second increment.
 
-In a sharded service, a response for one object names a node with a replica. That is this node if it has one, and
-otherwise a node in the same zone if one is reachable:
+Unless this node has all slots, a response for one object names a node with a replica. That is this node if it has one,
+and otherwise a node in the same zone if one is reachable:
 
     quorate-shard: 5; replica=2; map=17
 """
@@ -133,7 +133,7 @@ class EventualRoutes:
         """Complete a pending response. This never raises, because the caller has other work to finish."""
         try:
             response = self._to_response(result, level, token)
-            if self._locator.is_sharded:
+            if not self._locator.is_all_local:
                 shard = self._locator.owner(key_slot(key))
                 node = self._locator.nearest_replica(shard)
                 replica = "" if node is None else f"; replica={node}"

@@ -26,7 +26,7 @@ maximum staleness in seconds. The `etag` of an object is its revision. The token
 client can simply send the last one that it has received. Eventually consistent classes use the same routes, with the
 consistency levels and retry rules of `http_eventual`.
 
-In a sharded service, a response for one object or transaction also says where to send the next such request:
+Unless this node has all slots, a response for one object or transaction says where to send the next such request:
 
     quorate-shard: 5; leader=2; map=17            the shard, its leader if that is known, and the slot map's version
 
@@ -403,11 +403,8 @@ class HttpListener:
         """Return a 503 response if the caller would rather try another node than wait here for a leader."""
         if request.headers.get("quorate-require-leader") != "true":
             return None
-        if not self._locator.is_sharded:
-            is_leaderless = self._locator.known_leader(FIRST_SHARD) is None
-            if is_leaderless and not self._is_eventual(request):
-                return _to_response(unavailable("this node has no leader"))
-            return None
+        if self._locator.is_all_local and self._locator.known_leader(FIRST_SHARD) is not None:
+            return None  # This only saves hashing the key.
         for shard in self._shards_of(request):
             if self._locator.is_leaderless(shard) and not self._is_eventual(request):
                 return _to_response(shard_failure(shard, no_quorum_reason(shard)))
@@ -430,7 +427,7 @@ class HttpListener:
         if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
             return ()
         parts = _split_path(request.path)
-        if len(parts) == 1 and request.method != "POST":
+        if self._locator.is_all_local or (len(parts) == 1 and request.method != "POST"):
             return {slots.shard: None for slots in self._locator.map.ranges}
         slot = self._slot_of(request, parts)
         return () if slot is None else (self._locator.owner(slot),)
@@ -438,9 +435,9 @@ class HttpListener:
     def _slot_of(self, request: Request, parts: list[str]) -> int | None:
         """Return the slot of a request for an object or transaction.
 
-        Return None if the service is not sharded, or if the slot depends on an id that has not been generated yet.
+        Return None if this node has all slots, or if the slot depends on an id that has not been generated yet.
         """
-        if not self._locator.is_sharded:
+        if self._locator.is_all_local:
             return None
         if len(parts) > 1:
             return key_slot(parts[1])
@@ -579,7 +576,7 @@ class HttpListener:
     ) -> DeferredResponse:
         pending = DeferredResponse()
         on_result = partial(
-            self._complete_response, pending, token, key_slot(target.key) if self._locator.is_sharded else None
+            self._complete_response, pending, token, None if self._locator.is_all_local else key_slot(target.key)
         )
         try:
             self._executor.submit_call(

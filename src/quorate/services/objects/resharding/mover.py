@@ -195,7 +195,7 @@ class SlotMover:
                 has_copied = True
             if has_copied:
                 return  # That may have taken long, so the offer is out of date.
-        if store.can_release(batch.start, batch.end) and await self._submit(Release(batch)):
+        if not store.prepared.touches(batch.start, batch.end) and await self._submit(Release(batch)):
             self._report(MoveObstacle.NONE, batch)
         elif draining_count or await self._submit(Drain(batch)):
             await self._wait_for_locks(batch)
@@ -217,7 +217,7 @@ class SlotMover:
             self._counts["moves_delayed_by_locks"] += 1
         deadline_ms = self._host.now_ms() + PATIENCE_S * 1000
         backoff = Backoff(LOCK_POLL_INTERVAL_S, RETRY_DELAY_S, self._host.random)
-        while not self._store.can_release(batch.start, batch.end):
+        while self._store.prepared.touches(batch.start, batch.end):
             if self._host.now_ms() >= deadline_ms:
                 self._report(MoveObstacle.LOCKS, batch)
                 return

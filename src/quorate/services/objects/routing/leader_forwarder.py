@@ -8,9 +8,9 @@ therefore counts, because an earlier response proves nothing while the latest at
 addition, the leader caches the result of every retried call, even an error, so that a delayed earlier attempt finds
 that result (`QueuedCall.is_retry`).
 
-In a sharded service, an attempt can be *refused*: the node is not the leader, the shard does not own the slot, or it is
-overloaded. The call is then sent again, to the slot's new shard if it has moved. Cached results move with their slot,
-so this is just another retry. A refused attempt cannot take effect, so it does not make the outcome unknown.
+An attempt can be *refused*: the node is not the leader, the shard does not own the slot, or it is overloaded. The call
+is then sent again, to the slot's new shard if it has moved. Cached results move with their slot, so this is just
+another retry. A refused attempt cannot take effect, so it does not make the outcome unknown.
 
 A generated id names the primary slot of a transaction (`PrimaryChooser`). While no attempt can have been executed and
 that slot's shard has no leader, the id is replaced: by this node if it generated the id, and otherwise by the client.
@@ -45,7 +45,6 @@ from quorate.services.objects.execution.result import (
     refused,
     shard_failure,
     stale_map_reason,
-    unavailable,
     with_shard,
 )
 from quorate.services.objects.routing.locator import ShardLocator
@@ -250,7 +249,7 @@ class LeaderForwarder:
         ids_left: int,
     ) -> None:
         primary: int | None = None
-        if ids_left and not target.type_name and self._locator.is_sharded:
+        if ids_left and not target.type_name and not self._locator.is_all_local:
             primary = self._primaries.choose(target.key, call.arguments, self._may_have_leader)
         shard = self._shard_of(target, call) if primary is None else self._locator.owner(primary)
         if ids_left:
@@ -266,7 +265,7 @@ class LeaderForwarder:
         self._send(pending)
 
     def _shard_of(self, target: ObjectName, call: Call) -> ShardId:
-        return self._locator.owner(request_slot(target, call)) if self._locator.is_sharded else FIRST_SHARD
+        return FIRST_SHARD if self._locator.is_all_local else self._locator.owner(request_slot(target, call))
 
     def _may_have_leader(self, slot: int) -> bool:
         return not self._locator.is_leaderless(self._locator.owner(slot))
@@ -281,8 +280,7 @@ class LeaderForwarder:
         route = pending.route
         leader = self._locator.find_leader(route.shard)
         if leader is None:
-            if self._locator.is_sharded:
-                self._delayed[pending] = None
+            self._delayed[pending] = None
             return
         is_local = leader == self._host.node_id
         if not is_local and not route.try_admit(pending):
@@ -317,8 +315,7 @@ class LeaderForwarder:
             if pending.open_attempts > 1 and problem.code != "unknown" and not is_recorded(problem):
                 # This error says nothing about the earlier attempts.
                 result = outcome_unknown()
-            if self._locator.is_sharded:
-                result = with_shard(result, pending.route.shard)
+            result = with_shard(result, pending.route.shard)
         elif result.key_parameter is not None:
             self._primaries.learn(pending.target.key, result.key_parameter)
         self._complete(pending, result)
@@ -335,7 +332,7 @@ class LeaderForwarder:
 
     def _reroute(self, pending: _PendingCall) -> bool:
         """Assign the call to the shard that now seems to own its slot. Return whether that is a different one."""
-        shard = self._locator.owner(pending.find_slot()) if self._locator.is_sharded else FIRST_SHARD
+        shard = FIRST_SHARD if self._locator.is_all_local else self._locator.owner(pending.find_slot())
         if shard == pending.route.shard:
             return False
         self._leave_route(pending)
@@ -364,7 +361,7 @@ class LeaderForwarder:
 
     def _needs_other_primary(self, pending: _PendingCall) -> bool:
         """Return whether a transaction waits for a shard without a leader, although a new id could name another."""
-        if pending.target.type_name or pending.is_retry or pending.open_attempts or not self._locator.is_sharded:
+        if pending.target.type_name or pending.is_retry or pending.open_attempts or len(self._locator.map.groups) == 1:
             return False
         return named_slot(pending.call.request_id) is not None and self._locator.is_leaderless(pending.route.shard)
 
@@ -390,18 +387,16 @@ class LeaderForwarder:
 
     def _timeout_result(self, pending: _PendingCall) -> RequestResult:
         shard, is_in_doubt = pending.route.shard, pending.is_retry or pending.open_attempts > 0
-        has_leader = self._locator.known_leader(shard) is not None
-        too_many = "too many large calls are in flight to the leader"
-        if not self._locator.is_sharded and pending.refusal != WRONG_SHARD:
-            return outcome_unknown() if is_in_doubt else unavailable(too_many if has_leader else "there is no leader")
-        if not has_leader:
+        if self._locator.known_leader(shard) is None:
             reason = no_quorum_reason(shard)
         elif pending.refusal == WRONG_SHARD:
             reason = stale_map_reason(shard, pending.find_slot(), self._locator.map.version)
         elif pending.sent_ms is not None:
             reason = f"shard {shard} did not respond in time"
+        elif pending.refusal:
+            reason = f"shard {shard} is overloaded"
         else:
-            reason = f"shard {shard} is overloaded" if pending.refusal else f"{too_many} of shard {shard}"
+            reason = f"too many large calls are in flight to the leader of shard {shard}"
         return shard_failure(shard, reason, is_in_doubt)
 
     def pending_count(self) -> int:
@@ -479,14 +474,14 @@ class LeaderForwarder:
         """Execute a call that another node has forwarded. Raises `ValueError` if its request id is invalid."""
         local = self._locator.local.get(request.shard)
         on_result = partial(self._respond, sender, request)
-        # A leader that is not ready yet keeps the call. Before the service is sharded, any node may be about to lead.
-        if local is not None and (local.group.leadership.role is Role.LEADER or not self._locator.is_sharded):
+        # A leader that is not ready yet keeps the call.
+        if local is not None and local.group.leadership.role is Role.LEADER:
             key, deadline_ms = make_result_key(request.call.request_id), self._host.now_ms() + request.timeout_ms
             caller = sender, request.call_id
             local.execute(
                 QueuedCall(request.target, request.call, key, deadline_ms, caller, on_result, b"", request.is_retry)
             )
-        elif self._locator.is_sharded or request.shard != FIRST_SHARD:
+        else:
             on_result(refused())
             self._locator.send_status(sender, request.shard)
 

@@ -163,7 +163,7 @@ class KeyLister:
         return responses
 
     def _timeout_result(self, awaited: Sequence[ShardId], slot: int, was_misrouted: bool) -> RequestResult:
-        if not self._locator.is_sharded or slot < 0:
+        if slot < 0:
             return unavailable("the request timed out")
         shard = min(
             awaited, key=lambda shard: not self._locator.is_leaderless(shard), default=self._locator.owner(slot)
@@ -171,7 +171,7 @@ class KeyLister:
         return read_timeout(self._locator, shard, slot if was_misrouted else None)
 
     async def _serve(self, shard: LocalShard, request: ScanKeys) -> ScannedKeys | None:
-        if self._locator.is_sharded and not shard.has_caught_up:
+        if not shard.has_caught_up:
             return None
         info = await shard.read_gate.wait(request.options)
         if info is None:

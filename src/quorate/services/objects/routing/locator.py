@@ -11,8 +11,6 @@ A leader is forgotten when it steps down, when its node is unreachable, and when
 A node that is cut off from the cluster group's leader has a stale slot map and stale replica sets. So while a slot is
 refused or a leader cannot be found, it also asks its peers in turn (`FindShard`). Every version of the map was
 committed by the cluster group, so it is safe to adopt a newer one from any node.
-
-Until the service is sharded, every node has a replica, and nothing but that replica is consulted.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from msgspec.structs import replace
 
 from quorate.consensus.api.replica import NodeId, Role
 from quorate.services.api import Group
-from quorate.services.common.shard_map import ShardId, ShardMap
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
 from quorate.services.objects.execution.call_queues import QueuedCall
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
@@ -90,7 +88,8 @@ class ShardLocator:
         self.listeners: Final[list[Callable[[ShardId], None]]] = []
         """Each is called when a shard's leadership has changed, so that requests in flight may be lost."""
         self.map: ShardMap = host.shard_map()
-        self.is_sharded = self.map.version > 0
+        self.is_all_local = False
+        """Whether the map has one shard and this node has a replica of it. Callers then need not hash keys."""
         self._leaders: Final[dict[ShardId, _Leader]] = {}
         self._subscribers: Final[dict[ShardId, dict[NodeId, None]]] = {}
         """The nodes that have asked for the leader of each local replica's shard."""
@@ -150,7 +149,7 @@ class ShardLocator:
     def query(self, shard: ShardId) -> None:
         """Ask the shard's replicas for their leader, because none is known or a response from it is overdue."""
         leader, now_ms = self._leader(shard), self._host.now_ms()
-        if not self.is_sharded or now_ms < leader.next_query_ms or leader.node == self.node_id:
+        if now_ms < leader.next_query_ms or leader.node == self.node_id:
             return
         leader.next_query_ms = now_ms + QUERY_INTERVAL_MS
         nodes = dict.fromkeys(self._host.replicas(shard))
@@ -182,9 +181,9 @@ class ShardLocator:
     def readable_replica(self, shard: ShardId) -> LocalShard | None:
         """Return the shard's local replica, unless it is joining or cut off, and so may not serve reads."""
         local = self.local.get(shard)
-        if local is None or not self.is_sharded:
-            return local
-        return local if local.has_caught_up and local.group.leadership.leader is not None else None
+        return (
+            local if local is not None and local.has_caught_up and local.group.leadership.leader is not None else None
+        )
 
     def is_leading(self, shard: ShardId) -> bool:
         """Return whether this node is the shard's ready leader."""
@@ -253,9 +252,22 @@ class ShardLocator:
     def _set_map(self, shard_map: ShardMap) -> None:
         if shard_map.version != self.map.version:
             self._moved_slots.clear()
-        self.map, self.is_sharded = shard_map, shard_map.version > 0
+        self.map = shard_map
+        self._update_is_all_local()
+
+    def _update_is_all_local(self) -> None:
+        self.is_all_local = len(self.map.groups) == 1 and FIRST_SHARD in self.local
 
     # --- events ----------------------------------------------------------------------------------------
+
+    def add_replica(self, shard: ShardId, replica: LocalShard) -> None:
+        self.local[shard] = replica
+        self._update_is_all_local()
+
+    def remove_replica(self, shard: ShardId) -> None:
+        """Stop routing to a local replica. The caller must then call `on_local_change`."""
+        del self.local[shard]
+        self._update_is_all_local()
 
     def on_local_change(self, shard: ShardId) -> None:
         """Handle the removal of a local replica, or a change of its leadership."""
@@ -265,11 +277,11 @@ class ShardLocator:
         if shard not in self.local:
             self._subscribers.pop(shard, None)
         # A replica that is joining or leaving may know less than the other nodes have reported.
-        if status.term >= leader.term or leader.node in (None, self.node_id) or not self.is_sharded:
+        if status.term >= leader.term or leader.node in (None, self.node_id):
             self._set_leader(shard, status.leader, status.term)
 
     def on_status(self, sender: NodeId, status: LeaderStatus) -> None:
-        if not self.is_sharded or self.is_leading(status.shard) or not self._host.is_reachable(sender):
+        if self.is_leading(status.shard) or not self._host.is_reachable(sender):
             return
         leader = self._leader(status.shard)
         if status.leader == sender:
@@ -289,8 +301,6 @@ class ShardLocator:
         shard_map = self._host.shard_map()
         if shard_map.version >= self.map.version:
             self._set_map(shard_map)
-        if not self.is_sharded:
-            return
         for shard, leader in [*self._leaders.items()]:
             if self._host.is_dropped(shard):
                 self._set_leader(shard, None, 0)

@@ -69,7 +69,7 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     value: bytes
     problem: Problem | None
     token: int
-    """The session token if it is only a log index of the first shard, as it is until the service is sharded."""
+    """The session token if it is only a log index of the first shard, as it is until a slot has moved."""
     attempt: int
     sharded_token: SessionToken | None = None
     """Any other session token."""

@@ -51,7 +51,7 @@ class ReadRouter:
     ) -> None:
         """Start a read-only call. `on_read` is invoked exactly once."""
         locator, deadline_ms = self._locator, self._host.now_ms() + int(timeout_s * 1000)
-        local = locator.readable_replica(locator.owner(key_slot(target.key)) if locator.is_sharded else FIRST_SHARD)
+        local = locator.readable_replica(FIRST_SHARD if locator.is_all_local else locator.owner(key_slot(target.key)))
         if local is None:
             self._tasks.spawn(self._read_anywhere(target, call, options, deadline_ms, on_read))
         else:
@@ -103,7 +103,7 @@ class ReadRouter:
         return None if outcome is None or _has_code(outcome.result, WRONG_SHARD) else outcome
 
     async def _serve(self, shard: LocalShard, request: ReadCall) -> ReadOutcome | None:
-        if self._locator.is_sharded and not shard.has_caught_up:
+        if not shard.has_caught_up:
             return None
         future: asyncio.Future[RequestResult | None] = asyncio.get_running_loop().create_future()
         shard.read_only_calls.submit(

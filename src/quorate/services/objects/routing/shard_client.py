@@ -196,8 +196,6 @@ class ShardClient:
     def _replicas_by_preference(self, shard: ShardId) -> list[NodeId]:
         """Return the replicas: a healthy local one, the last one that responded, the leader, the others."""
         host, locator = self._host, self._locator
-        if not locator.is_sharded:
-            return [host.node_id]
         local = None if locator.readable_replica(shard) is None else host.node_id
         candidates = [local, self._preferred.get(shard), locator.find_leader(shard), *host.replicas(shard)]
         return [node for node in dict.fromkeys(candidates) if node is not None]

@@ -32,7 +32,6 @@ from quorate.services.objects.execution.result import (
     await_result,
     no_quorum_reason,
     shard_failure,
-    unavailable,
 )
 from quorate.services.objects.routing.locator import LocalShard, ShardLocator
 from quorate.services.objects.routing.messages import PolledWrites, PollWrites
@@ -199,8 +198,7 @@ class WatchHub:
 
     async def _end_watches(self, shard: ShardId) -> None:
         """End the watches of a shard without a leader. A read would delay that error by `READ_TIMEOUT_S`."""
-        is_sharded = self._locator.is_sharded
-        failure = shard_failure(shard, no_quorum_reason(shard)) if is_sharded else unavailable("there is no leader")
+        failure = shard_failure(shard, no_quorum_reason(shard))
         watchers = [watcher for watched in self._polled[shard].values() for watcher in watched.watchers]
         await self._wake(partial(watcher.deliver, failure) for watcher in watchers)
 
@@ -213,7 +211,7 @@ class WatchHub:
         await self._scheduler.run(steps(), Priority.FOREGROUND, self)
 
     async def _serve(self, shard: LocalShard, request: PollWrites) -> PolledWrites | None:
-        if self._locator.is_sharded and not shard.has_caught_up:
+        if not shard.has_caught_up:
             return None
         store, writes = shard.store, shard.store.recent_writes
         if writes.keys_after(request.revision, store.revision) == []:

@@ -303,7 +303,7 @@ class CancelTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21)
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """An objects store command that deletes a bounded amount of obsolete data, and may correct the store's time.
 
-    It does not increment the revision, unless it adds task markers.
+    It does not increment the revision.
     """
 
     expire_before_ms: int
@@ -331,7 +331,7 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
-    """Gives up the slots of a move and freezes their rows. It fails with `LOCKED` unless `ObjectsStore.can_release`."""
+    """Gives up the slots of a move and freezes their rows. It fails with `LOCKED` while a transaction locks one."""
 
     move: SlotMove
 

@@ -33,7 +33,7 @@ _RUN: Final = re.compile(rb"\x00+|\x01+|\x02+")
 class Ownership:
     """The state of every slot on one shard."""
 
-    __slots__ = ("_states", "has_draining", "is_sharded", "owns_all", "released", "slot_count", "version")
+    __slots__ = ("_states", "has_draining", "owns_all", "released", "slot_count", "version")
 
     def __init__(self, ranges: Iterable[StateRange] = (), version: int = 0, released: SlotMove | None = None) -> None:
         self._states = bytearray(SLOT_COUNT)
@@ -44,9 +44,8 @@ class Ownership:
         self.slot_count = 0
         """The number of slots that are owned, including draining ones."""
         self.owns_all = False
+        """Whether `owns` is true for every slot, so that callers need not hash a key to find out."""
         self.has_draining = False
-        self.is_sharded = True
-        """Whether any slot is draining or not owned."""
         for start, end, state in ranges:
             self.set_state(start, end, state)
 
@@ -68,7 +67,6 @@ class Ownership:
         self.slot_count = SLOT_COUNT - self._states.count(SlotState.NOT_OWNED)
         self.owns_all = self.slot_count == SLOT_COUNT
         self.has_draining = SlotState.DRAINING in self._states
-        self.is_sharded = not self.owns_all or self.has_draining
 
     def drain(self, move: SlotMove) -> None:
         """Make the slots of a move the only draining ones."""

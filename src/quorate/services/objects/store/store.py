@@ -63,7 +63,6 @@ from quorate.services.objects.store.commands import (
     StartAttempt,
     StoredTask,
     Sweep,
-    Task,
     TaskCommand,
     TaskRole,
     key_timestamp_ms,
@@ -86,7 +85,6 @@ from quorate.services.objects.store.snapshot import (
 )
 from quorate.services.objects.store.task_index import (
     is_dead_letter,
-    marker_of,
     owner_of,
     place_tasks,
     slots_of,
@@ -282,7 +280,7 @@ class ObjectsStore:
 
     def _commit(self, commit: Commit, future_limit_key: bytes) -> ApplyResult:
         """Validate and apply a commit. Timestamped result keys from `future_limit_key` upwards are rejected."""
-        if self.ownership.is_sharded:
+        if commit.tasks:
             commit = _with_placed_tasks(commit)
         if commit.attempt is not None:
             return self._commit_as_primary(commit, commit.attempt, future_limit_key)
@@ -301,9 +299,6 @@ class ObjectsStore:
         for task_id in commit.completed_tasks:
             key = task_id.encode()
             if not self.tasks.is_pending(key):
-                return Aborted(AbortReason.TASK_NOT_PENDING, key)
-            # A call that started before its task got a marker would not notice that the object was deleted since.
-            if commit.reads and self.is_marked(key) and all(task.role is not TaskRole.CLAIM for task in commit.tasks):
                 return Aborted(AbortReason.TASK_NOT_PENDING, key)
         return None
 
@@ -457,23 +452,7 @@ class ObjectsStore:
             command.expire_before_ms, future_ms, time_ms=self.time_ms, revision=self.revision, limit=SWEEP_BATCH_SIZE
         )
         self.decisions.expire(self.clock_ms, SWEEP_BATCH_SIZE)
-        if self.ownership.is_sharded:
-            self._add_markers()
         return self.revision
-
-    def _add_markers(self) -> None:
-        """Give markers to a batch of the tasks that were scheduled before the store was sharded.
-
-        A task keeps its id, with which users retry or cancel it.
-        """
-        keys = self.tasks.index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
-        rows: list[Task] = []
-        for key in keys:
-            if (task := self.tasks.find(key)) is not None:
-                self._update_task(key, msgspec.structs.replace(task, role=TaskRole.MARKED))
-                rows.append(marker_of(task))
-        if rows:
-            self._write(Commit((), tasks=tuple(rows)))
 
     def _find_owned_task(self, command: Postpone | StartAttempt) -> StoredTask | Aborted:
         key, ownership = command.task_id.encode(), self.ownership
@@ -572,7 +551,7 @@ class ObjectsStore:
         return self.revision
 
     def _release(self, move: SlotMove) -> ApplyResult:
-        if not self.can_release(move.start, move.end):
+        if self.prepared.touches(move.start, move.end):
             return Aborted(AbortReason.LOCKED)
         self.ownership.release(move)
         self.revision += 1
@@ -617,10 +596,6 @@ class ObjectsStore:
             self.ownership.released = None
         self.revision += 1
         return self.revision
-
-    def can_release(self, start: int, end: int) -> bool:
-        """Return whether the slots in [start, end) have no locks, and `Sweep` has added all task markers."""
-        return not len(self.tasks.index.unmarked) and not self.prepared.touches(start, end)
 
     def inherit_outbound_pause(self, is_paused: bool) -> None:
         """Take over the pause of the shard whose slots are adopted, unless the operator has resumed this shard."""
@@ -699,7 +674,6 @@ class ObjectsStore:
         """Return whether a `Sweep` with this cutoff has work to do."""
         return bool(
             len(self.tasks.deletions)
-            or (self.ownership.is_sharded and len(self.tasks.index.unmarked))
             or self.decisions.has_expired(self.clock_ms)
             or self.results.needs_sweep(expire_before_ms, self.time_ms + MAX_CLOCK_SKEW_MS)
         )
@@ -707,11 +681,6 @@ class ObjectsStore:
     def valid_timestamp_ms(self, wall_ms: int = 0) -> int:
         """Return a timestamp that the store will accept in a new request id. `wall_ms` is the caller's current time."""
         return self.results.evicted.next_free_ms(max(self.time_ms, self.results.horizon_ms, wall_ms))
-
-    def is_marked(self, key: bytes) -> bool:
-        """Return whether a pending task can run only by claiming its marker."""
-        task = self.tasks.get_pending(key) if self.ownership.is_sharded else None
-        return task is not None and task.role is TaskRole.MARKED
 
     # --- snapshots and checksums -----------------------------------------------------------------------
 
@@ -860,4 +829,7 @@ class ObjectsStore:
 
 
 def _with_placed_tasks(commit: Commit) -> Commit:
-    return msgspec.structs.replace(commit, tasks=place_tasks(commit.tasks, commit.slot)) if commit.tasks else commit
+    for task in commit.tasks:
+        if not task.origin:  # Only a transaction's tasks need placing.
+            return msgspec.structs.replace(commit, tasks=place_tasks(commit.tasks, commit.slot))
+    return commit

@@ -4,8 +4,8 @@ A task lives in the slot of the object that scheduled it, so a call never schedu
 a transaction function scheduled lives with its name, else with the object that it calls, else in the primary slot.
 
 A transaction's named task that calls an object has two masters: it is replaced by name, and cancelled when the object
-is deleted. Once the store is sharded, such a task has two rows. The *marked* task lives with its name, and its *marker*
-lives with the object and is removed by a deletion. The commit that runs the task requires and removes both. A
+is deleted. Such a task has two rows, which may be on different shards. The *marked* task lives with its name, and its
+*marker* lives with the object and is removed by a deletion. The commit that runs the task requires and removes both. A
 replacement leaves the old marker behind, which the scheduler removes when it is due.
 
 A task that has failed permanently is a *dead letter*. It keeps its row, so snapshots, slot moves and the quota treat it
@@ -63,7 +63,6 @@ class TaskIndex:
         "dormant_marker_count",
         "leased",
         "outbound_count",
-        "unmarked",
     )
 
     def __init__(self) -> None:
@@ -77,8 +76,6 @@ class TaskIndex:
         """Maps each `name_key` to the id of the task."""
         self._by_owner = SortedKeys()
         """Tasks that a deletion would cancel or orphan, by owner and then by the revision that created them."""
-        self.unmarked = SortedKeys()
-        """The ids of the tasks that need a marker before a slot can move."""
         self.dead_letters = SortedKeys()
         """The ids of the dead letters."""
         self.dormant_marker_count = 0
@@ -98,8 +95,6 @@ class TaskIndex:
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
             self._by_name[name_key(task)] = key
-            if needs_marker(task):
-                self.unmarked.add(key)
 
     def remove(self, task: Task, key: bytes) -> None:
         if is_dead_letter(task):
@@ -114,8 +109,6 @@ class TaskIndex:
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
             del self._by_name[name_key(task)]
-            if needs_marker(task):
-                self.unmarked.remove(key)
 
     def _update_queue(self, task: Task, key: bytes, *, is_added: bool) -> None:
         name = queue_of(task.spec)
@@ -220,11 +213,11 @@ def task_slot(task: Task) -> int:
         return key_slot(task.spec.name)
     if (owner := task.spec.owner(None)) is not None:
         return key_slot(owner.key)
-    return key_slot(task.spec.url) if task.slot is None else task.slot  # An unsharded store records no slot.
+    return key_slot(task.spec.url) if task.slot is None else task.slot  # `Commit.slot` is optional.
 
 
 def place_tasks(tasks: Iterable[Task], primary_slot: int | None) -> tuple[Task, ...]:
-    """Return the rows that a sharded store keeps for a commit's tasks. Each belongs to the shard of its `task_slot`.
+    """Return the rows that the stores keep for a commit's tasks. Each belongs to the shard of its `task_slot`.
 
     Rows that are already placed are returned unchanged.
     """

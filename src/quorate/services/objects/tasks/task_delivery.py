@@ -133,7 +133,7 @@ class TaskDelivery:
 
     def has_unreachable_shard(self) -> bool:
         locator = self._locator
-        return locator.is_sharded and any(locator.find_leader(shard) is None for shard in locator.map.groups)
+        return any(locator.find_leader(shard) is None for shard in locator.map.groups)
 
     async def _request_at(self, slot: int, request: RequestBody) -> tuple[ShardId, TaskOutcome]:
         """Send a request to the presumed owner of a slot. Return that shard and its response, or raise `Deferred`."""

@@ -211,7 +211,7 @@ class TaskManager:
         return {key: tasks[key] for key in sorted(tasks) if last_key is None or key <= last_key}, last_key
 
     async def _serve(self, shard: LocalShard, request: ScanTasks) -> ScannedTasks | None:
-        if (self._locator.is_sharded and not shard.has_caught_up) or not await shard.read_gate.wait(request.options):
+        if not shard.has_caught_up or not await shard.read_gate.wait(request.options):
             return None
         store = shard.store
         take_keys = store.tasks.dead_letter_keys if request.only_dead_letters else store.tasks.rows.keys

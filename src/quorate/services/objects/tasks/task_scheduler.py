@@ -55,7 +55,6 @@ from quorate.services.objects.routing.messages import DueActivity, TaskStatus
 from quorate.services.objects.store.commands import (
     AttemptFailure,
     Commit,
-    EnableOutbound,
     Postpone,
     StoredTask,
     Task,
@@ -272,15 +271,6 @@ class TaskScheduler:
             return False
         ownership = self._store.ownership
         return (ownership.owns_all or ownership.owns(task_slot(task))) and not self._store.locks.is_task_locked(task)
-
-    async def enable_outbound(self) -> bool:
-        """Resume outbound requests after a restore. See `quorate.services.api.OutboundResumer`."""
-        loop = asyncio.get_running_loop()
-        finished: asyncio.Future[None] = loop.create_future()
-        waiter = _CommandWaiter(lambda: None if finished.done() else finished.set_result(None))
-        self._group.submit([msgspec.msgpack.encode(EnableOutbound())], [waiter])
-        await finished
-        return waiter.was_applied
 
     def _start_task(self, key: bytes, task: StoredTask) -> None:
         spec, task_id = task.spec, key.decode()

@@ -4,9 +4,9 @@ The function takes no locks, and the revision of each object that it reads is re
 form one commit, which takes effect only if those revisions are still current. After a conflict, the function runs again
 on the leader, where transactions that contend for an object run one at a time (`advisory_locks`).
 
-Until the service is sharded, the first attempt runs on the replica of the node that received the request, which may be
-slightly stale. Afterwards, all attempts run on the leader of the request's *primary slot*, which caches the result. A
-commit that involves other shards then goes through two-phase commit (`coordinator`).
+A transaction runs on the leader of its *primary slot*, which caches the result. A commit that involves other shards
+goes through two-phase commit (`coordinator`). As an optimization, the first attempt may run on the node that received
+the request, if its replica owns all slots. That replica may be slightly stale, which the commit detects.
 
 An execution that changes nothing, including one that raises an error, normally needs no commit. Its result is valid if
 a read index succeeds and the revisions that it read are still current.
@@ -77,7 +77,7 @@ from quorate.services.objects.workers.client import WorkerClient
 INITIAL_BACKOFF_S: Final = 0.001
 MAX_BACKOFF_S: Final = 0.25
 CONTENTION_WINDOW_MS: Final = 1_000
-"""After a conflict sends a transaction to the leader, others with the same name go there directly for this long."""
+"""After a failed attempt sends a transaction to the leader, others with its name go there directly for this long."""
 STALLED_AFTER_MS: Final = 500
 """If a transaction times out after its last attempt has waited this long, the error blames the wait, not a conflict."""
 _NOT_EXECUTED_CODE: Final = "again"
@@ -132,7 +132,7 @@ class _TransactionRequest:
         self.slot = slot
         """The primary slot, which holds the cached result or the task."""
         self.may_forward = may_forward
-        """Whether the request started on this node before the service was sharded, and can still go to a leader."""
+        """Whether the request started on the node that received it, and can still go to a leader."""
         self.coordinator = coordinator
         self.attempt_start_ms = 0
         self.must_cache_result = is_retry
@@ -180,7 +180,7 @@ class TransactionExecutor:
         self._timeouts: Final = Timeouts()
         self._predictor: Final = ReadSetPredictor()
         self._last_forwarded_ms: dict[str, int] = {}
-        """For each transaction name, when a conflict last caused it to be forwarded to the leader."""
+        """For each transaction name, when a failed attempt last caused it to be forwarded to the leader."""
         self._has_leader: Final = asyncio.Event()
         self.retry_count = 0
 
@@ -253,28 +253,27 @@ class TransactionExecutor:
     def _timeout_result(self, txn: _TransactionRequest) -> RequestResult:
         """Return the error for a transaction that has not finished by its deadline, with the most likely cause."""
         awaited, store = txn.coordinator.awaited_shards, self._store
-        if self._locator.is_sharded:
-            for shard in (*awaited, store.shard):
-                if self._locator.known_leader(shard) is None:
-                    return shard_failure(shard, no_quorum_reason(shard), txn.in_doubt)
-            is_stalled = not txn.conflict_key or self._group.now_ms() - txn.attempt_start_ms >= STALLED_AFTER_MS
-            for key in map(object_key, txn.read_set):
-                if is_stalled and store.locks.is_locked(key):
-                    return shard_failure(store.shard, locked_reason(store.shard, key), txn.in_doubt)
-            if is_stalled and awaited:
-                shard = next(iter(awaited))
-                reason = f"shard {shard} did not respond in time; an object there may be locked, or its slot is moving"
-                return shard_failure(shard, reason, txn.in_doubt)
+        for shard in (*awaited, store.shard):
+            if self._locator.known_leader(shard) is None:
+                return shard_failure(shard, no_quorum_reason(shard), txn.in_doubt)
+        is_stalled = not txn.conflict_key or self._group.now_ms() - txn.attempt_start_ms >= STALLED_AFTER_MS
+        for key in map(object_key, txn.read_set):
+            if is_stalled and store.locks.is_locked(key):
+                return shard_failure(store.shard, locked_reason(store.shard, key), txn.in_doubt)
+        if is_stalled and awaited:
+            shard = next(iter(awaited))
+            reason = f"shard {shard} did not respond in time; an object there may be locked, or its slot is moving"
+            return shard_failure(shard, reason, txn.in_doubt)
         if txn.in_doubt:
             return outcome_unknown()
         if txn.conflict_key:
             return conflict(txn.conflict_key)
-        return unavailable("there is no leader" if self._group.leadership.leader is None else "the request timed out")
+        return unavailable("the request timed out")
 
     async def _run_with_retries(self, txn: _TransactionRequest) -> RequestResult | None:
         """Run attempts until one has a result.
 
-        Return None if the request should go to the leader, after a conflict or because the service has been sharded.
+        Return None if the request started on the node that received it, and should now go to the leader.
         """
         backoff = Backoff(INITIAL_BACKOFF_S, MAX_BACKOFF_S, self._group.random)
         while True:
@@ -300,14 +299,10 @@ class TransactionExecutor:
                 if locks is not None:
                     locks.release()
             self.retry_count += 1
-            if self._must_forward(txn) or (txn.may_forward and txn.conflict_key and not self._call_queues.is_leader()):
+            if txn.may_forward and not (self._store.ownership.owns_all and self._call_queues.is_leader()):
                 return None
             if must_back_off:
                 await backoff.sleep()
-
-    def _must_forward(self, txn: _TransactionRequest) -> bool:
-        """Return whether the first reshard has begun since the request started here. It may remove this replica."""
-        return txn.may_forward and self._locator.is_sharded
 
     async def _wait_for_leader(self) -> None:
         """Wait until a leader is known.
@@ -337,8 +332,8 @@ class TransactionExecutor:
             return known_result
         attempt = TransactionAttempt(self._replica, self._worker, txn.coordinator, locks)
         response = await self._execute(txn, attempt, locks is not None)
-        if self._must_forward(txn):
-            raise AttemptFailed
+        if txn.may_forward and not self._store.ownership.owns_all:
+            raise AttemptFailed  # Only the primary slot's leader coordinates other shards.
         if (size_error := _check_size_limits(response)) is not None:
             if txn.task_id or not txn.must_cache_result:
                 return size_error
@@ -428,6 +423,8 @@ class TransactionExecutor:
     ) -> RequestResult:
         """Commit an attempt, on this shard alone or across shards."""
         if self._group.leadership.leader is None:
+            if txn.may_forward:
+                raise AttemptFailed  # This replica may have been removed, and would then never learn of a leader.
             await self._wait_for_leader()
         attempt.validate()
         cached = CachedResult(
@@ -464,8 +461,8 @@ class TransactionExecutor:
             raise AttemptFailed
         txn.in_doubt = was_in_doubt
         if isinstance(result, RejectReason):
-            # In a sharded service, a replica also stops when it moves to another node.
-            if result is RejectReason.NO_LEADER or (result is RejectReason.STOPPING and self._locator.is_sharded):
+            # A replica also stops when it moves to another node.
+            if result in (RejectReason.NO_LEADER, RejectReason.STOPPING):
                 raise AttemptFailed
             return outcome_unknown() if txn.in_doubt else unavailable(result.value)
         if isinstance(result, Aborted):

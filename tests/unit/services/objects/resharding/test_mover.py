@@ -187,7 +187,7 @@ def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstac
 
 
 @pytest.mark.integration
-def test_results_and_tasks_of_an_unsharded_store_are_resharded() -> None:
+def test_results_and_tasks_of_the_only_shard_are_resharded() -> None:
     cluster = new_cluster()
     ids = {cell: f"{cluster.time_ms() if n % 2 else 'key'}-request-{n}" for n, cell in enumerate(CELLS[:12])}
     for cell, request_id in ids.items():
@@ -197,7 +197,7 @@ def test_results_and_tasks_of_an_unsharded_store_are_resharded() -> None:
     cluster.reshard(3)
     assert sum(len(store.results) for store in stores(cluster)) == len(ids)
     assert {cluster.add(1, cell, 1, request_id).value for cell, request_id in ids.items()} == {b"1"}
-    assert sum(len(store.tasks) for store in stores(cluster)) == 3  # The named task has a marker now.
+    assert sum(len(store.tasks) for store in stores(cluster)) == 3  # The named task has a marker.
     for store in stores(cluster):
         for key in store.tasks.rows.keys(b"", None, 3):
             submit(cluster, Postpone(key.decode(), 0), store.shard)

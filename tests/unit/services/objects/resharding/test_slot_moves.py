@@ -331,7 +331,7 @@ def test_delayed_commands_are_ignored_after_the_slots_have_returned() -> None:
     for command in (Drain(EVERYTHING), Release(EVERYTHING), Purge(EVERYTHING, KEYS)):
         apply(first, command)
     assert [(store.ownership.slot_count, len(store.objects)) for store in (first, second)] == [(SLOT_COUNT, 1), (0, 0)]
-    assert not first.ownership.is_sharded
+    assert not first.ownership.has_draining
 
 
 def test_target_inherits_the_outbound_pause() -> None:

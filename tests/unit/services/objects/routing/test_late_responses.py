@@ -22,7 +22,7 @@ from tests.support.zookeeper.frontend_cluster import on_simulated_loop
 class Router:
     """The `RouterHost`, `ShardLocator` and `PeerMessenger` of a node that leads no shard."""
 
-    node_id, is_sharded = 0, False
+    node_id, is_all_local = 0, True
     map = SimpleNamespace(version=0)
 
     def __init__(self) -> None:

@@ -190,7 +190,7 @@ def test_deletion_that_started_before_the_reshard_follows_its_slot(cluster: TwoS
     cluster.release()
     cluster.adopt()
     router = cluster.frontend(node)
-    router.locator.is_sharded = False
+    router.locator.is_all_local = True
     deletion = cluster.start(node, router.delete(cell))
     cluster.sleep(0.1)
     router.on_topology_change()

@@ -51,7 +51,6 @@ def value_of(number: int) -> bytes:
 class Shards:
     """Real stores with one object and one task for each row, behind a fake `ShardLocator` and `ShardClient`."""
 
-    is_sharded = True
     map = SimpleNamespace(version=1, groups=range(len(RANGES)), ranges=RANGES, target=())
 
     def __init__(self, layout: str) -> None:

@@ -111,6 +111,7 @@ def test_deletion_is_in_doubt_if_its_slot_freezes_before_it_runs_again_for_a_dup
         on_applied(*arguments)
 
     monkeypatch.setattr(shard, "on_applied", freeze_after_deletion)
+    shard.has_caught_up = False  # The deletions then pass through the forwarder.
 
     def start(is_retry: bool) -> Any:
         deletion = cluster.frontend(node).delete(APPLES, request_id=request_id, is_retry=is_retry, timeout_s=0.33)
