@@ -70,7 +70,8 @@ from quorate.services.objects.store.commands import (
     object_key,
     object_slot,
 )
-from quorate.services.objects.store.store import AbortReason, ObjectsStore
+from quorate.services.objects.store.state import AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.zookeeper.store import commands as zookeeper
 from quorate.services.zookeeper.store.permissions import Identities
 from quorate.services.zookeeper.store.store import ZooKeeperStore

@@ -55,9 +55,9 @@ from quorate.services.objects.eventual import views as eventual_views
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
-from quorate.services.objects.store import recovery as objects_recovery
+from quorate.services.objects.store import ownership as objects_ownership
 from quorate.services.objects.store import snapshot as objects_snapshot
-from quorate.services.objects.store import store as objects_store
+from quorate.services.objects.store import state as objects_state
 from quorate.services.objects.store import two_phase as objects_two_phase
 from quorate.services.zookeeper.store import session as zookeeper_session
 from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
@@ -560,7 +560,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     sharding.ShardRecovery(1, nodes=(2,), revision_bump=3, shards=(4,), lost_slots=((5, 6),), is_finished=True),
     replication_messages.ReplicaReport(1, "s2", membership.Configuration(3, {4: "s5"}), True, 6, 7, 8, 9, 10),
     objects_commands.Reconcile(version=1, slots=((2, 3),), map_version=4, min_revision=5),
-    objects_recovery.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),)),
+    objects_ownership.RecoveryState(1, 2, 3, ((4, 5),), shard_map.SlotMove(6, 7, 8, 9, 10), ((11, 12),)),
     routing_messages.PollWrites(7),
     routing_messages.PolledWrites(9, (b"order\0a",)),
     routing_messages.ReconcileSlots(objects_commands.Reconcile(1)),
@@ -784,7 +784,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_two_phase.Decision(
         attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3), is_committed=True, participants=(4,)
     ),
-    objects_store.Aborted(reason=objects_store.AbortReason.WRONG_SHARD, key=b"b1", slot=2),
+    objects_state.Aborted(reason=objects_state.AbortReason.WRONG_SHARD, key=b"b1", slot=2),
     routing_messages.ForwardRequest(
         call_id=1,
         target=objects_messages.ObjectName(type_name="s2", key="s3"),
@@ -865,7 +865,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         slots=(),
         ownership_version=12,
         released=None,
-        recovery=objects_recovery.RecoveryState(),
+        recovery=objects_ownership.RecoveryState(),
         fence=_FENCE,
     ),
     objects_snapshot.RowChunk(rows=[(b"b1", 2, b"b3")], table=4),

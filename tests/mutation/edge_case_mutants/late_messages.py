@@ -13,6 +13,8 @@ _PAXOS: Final = "quorate.consensus.paxos.replica"
 _RAFT: Final = "quorate.consensus.raft.replica"
 _READ_INDEX: Final = "quorate.consensus.common.read_index"
 _SHARD_CLIENT: Final = "quorate.services.objects.routing.shard_client"
+_SLOT_MOVES: Final = "quorate.services.objects.store.slot_moves"
+_TASK_COMMANDS: Final = "quorate.services.objects.store.task_commands"
 _STORE: Final = "quorate.services.objects.store.store"
 _TWO_PHASE: Final = "quorate.services.objects.store.two_phase"
 _ZAB: Final = "quorate.consensus.zab.replica"
@@ -145,9 +147,9 @@ MUTANTS: Final = (
         "One attempt at a time: the failure of an earlier attempt ends the running one",
         (
             Change(
-                _STORE,
-                "if task.attempt_id != command.attempt_id:\n            return",
-                "if bool(task.attempt_id) != bool(command.attempt_id):\n            return",
+                _TASK_COMMANDS,
+                "if task.attempt_id != command.attempt_id:\n        return",
+                "if bool(task.attempt_id) != bool(command.attempt_id):\n        return",
             ),
         ),
         check=f"{_STORE_TESTS}::test_superseded_attempt_cannot_change_its_task",
@@ -155,13 +157,13 @@ MUTANTS: Final = (
     Mutant(
         "late_renewal_restarts_attempt",
         "One attempt at a time: a late lease renewal starts an attempt that has ended",
-        (Change(_STORE, " and self.tasks.revision_of(key) == command.revision", ""),),
+        (Change(_TASK_COMMANDS, " and store.tasks.revision_of(key) == command.revision", ""),),
         check=f"{_STORE_TESTS}::test_superseded_attempt_cannot_change_its_task",
     ),
     Mutant(
         "late_release_of_cancelled_move",
         "One owner: a move's version can be used twice",
-        (Change(_STORE, "if move.version <= max(", "if move.version < max("),),
+        (Change(_SLOT_MOVES, "if move.version <= max(", "if move.version < max("),),
         check=f"{_STORE_TESTS}::test_commands_of_finished_moves_change_nothing",
     ),
     Mutant(
@@ -169,9 +171,9 @@ MUTANTS: Final = (
         "One owner: the purge of an earlier move applies to the current one",
         (
             Change(
-                _STORE,
-                "self._purge(command) if move == ownership.released",
-                "self._purge(command) if ownership.released",
+                _SLOT_MOVES,
+                "_purge(store, command) if move == ownership.released",
+                "_purge(store, command) if ownership.released",
             ),
         ),
         check=f"{_STORE_TESTS}::test_commands_of_finished_moves_change_nothing",

@@ -12,7 +12,7 @@ _GROUP: Final = "quorate.node.replication.group"
 _MOVER: Final = "quorate.services.objects.resharding.mover"
 _MULTI: Final = "quorate.services.zookeeper.store.multi"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
-_STORE: Final = "quorate.services.objects.store.store"
+_STATE: Final = "quorate.services.objects.store.state"
 
 _COMMITMENT_TESTS: Final = "tests/unit/services/objects/transactions/test_atomic_commitment.py"
 _CONSUL_TESTS: Final = "tests/unit/services/consul/test_partial_permissions.py"
@@ -32,7 +32,7 @@ MUTANTS: Final = (
     Mutant(
         "batch_checks_first_request",
         "Exactly once: only the first request of a commit is checked for a cached result",
-        (Change(_STORE, "for key, _ in commit.results:", "for key, _ in commit.results[:1]:"),),
+        (Change(_STATE, "for key, _ in commit.results:", "for key, _ in commit.results[:1]:"),),
         check=f"{_STORE_TESTS}::test_commit_with_one_refused_item_has_no_effect",
     ),
     Mutant(

@@ -10,7 +10,7 @@ from tests.mutation.mutant import Change, Check, Mutant
 _DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
 _OUTCOMES: Final = "quorate.services.objects.execution.task_outcomes"
 _RUNNER: Final = "quorate.services.objects.tasks.activity_runner"
-_STORE: Final = "quorate.services.objects.store.store"
+_STATE: Final = "quorate.services.objects.store.state"
 
 
 def _mutant(name: str, description: str, *changes: Change, check: Check) -> Mutant:
@@ -33,7 +33,7 @@ MUTANTS: Final = (
     _mutant(
         "callback_recreates_its_object",
         "A deleted object gets no callback: the store ignores a deletion that happened while the task was pending",
-        Change(_STORE, "task.predecessor in orphans or ", ""),
+        Change(_STATE, "task.predecessor in orphans or ", ""),
         check="deleted objects",
     ),
     _mutant(

@@ -13,6 +13,7 @@ _DELETION: Final = "quorate.services.objects.execution.deletion"
 _TRANSACTIONS: Final = "quorate.services.objects.transactions.executor"
 _ATTEMPT: Final = "quorate.services.objects.transactions.attempt"
 _RESULT_CACHE: Final = "quorate.services.objects.store.result_cache"
+_STATE: Final = "quorate.services.objects.store.state"
 _STORE: Final = "quorate.services.objects.store.store"
 _WORKER_CLIENT: Final = "quorate.services.objects.workers.client"
 _WATCHES: Final = "quorate.services.objects.routing.watches"
@@ -81,13 +82,13 @@ MUTANTS: Final = (
     _mutant(
         "commit_on_changed_objects",
         "No lost updates: a commit does not compare revisions and overwrites concurrent changes",
-        Change(_STORE, "if (0 if row is None else row[0]) != expected:", "if expected is None:"),
+        Change(_STATE, "if (0 if row is None else row[0]) != expected:", "if expected is None:"),
         check="stored state",
     ),
     _mutant(
         "commit_after_failed_dependency",
         "Serializability: a transaction commits although it read the writes of one that failed",
-        Change(_STORE, "expected = self.results.revision_of(expected)", "expected = 0 if row is None else row[0]"),
+        Change(_STATE, "expected = self.results.revision_of(expected)", "expected = 0 if row is None else row[0]"),
         check="stored state",
     ),
     _mutant(
@@ -126,7 +127,7 @@ MUTANTS: Final = (
     _mutant(
         "rerun_completed_requests",
         "At-most-once execution: a request that is retried after a lost response runs again",
-        Change(_STORE, "if results.rows.get(key) is not None:", "if results.rows.get(key) is not None and not key:"),
+        Change(_STATE, "if results.rows.get(key) is not None:", "if results.rows.get(key) is not None and not key:"),
         Change(
             _CALL_QUEUES,
             "cached = self._store.results.rows.get(queued.result_key)",
@@ -183,7 +184,7 @@ MUTANTS: Final = (
         "completed_tasks_not_removed",
         "A scheduled task runs once: completed tasks are not removed and run repeatedly",
         Change(
-            _STORE,
+            _STATE,
             """        for task_id in commit.completed_tasks:
             self.tasks.remove(task_id.encode())
 """,

@@ -23,6 +23,9 @@ _OWNERSHIP: Final = "quorate.services.objects.store.ownership"
 _TASK_TABLE: Final = "quorate.services.objects.store.task_table"
 _RETRY_STATE: Final = "quorate.client.objects.retry_state"
 _SLOTS: Final = "quorate.objects.protocol.slots"
+_STATE: Final = "quorate.services.objects.store.state"
+_SLOT_MOVES: Final = "quorate.services.objects.store.slot_moves"
+_STORE_RECOVERY: Final = "quorate.services.objects.store.recovery"
 _STORE: Final = "quorate.services.objects.store.store"
 _TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
 _OUTAGE_TESTS: Final = "tests/simulation/faults/test_shard_outages.py"
@@ -36,7 +39,7 @@ MUTANTS: Final = (
     _mutant(
         "purge_keeps_index_entries",
         "An index equals a full scan: the source of a slot move deletes the objects, but not their entries",
-        Change(_STORE, "< end:\n                self._reindex(key, None)", "< end:"),
+        Change(_SLOT_MOVES, "< end:\n            store.reindex(key, None)", "< end:"),
         check="indexes",
     ),
     _mutant(
@@ -54,7 +57,7 @@ MUTANTS: Final = (
     _mutant(
         "results_stay_behind",
         "Exactly once: cached results do not move with their slot, so the new owner repeats a retried request",
-        Change(_STORE, "for key, revision, data in part.results:", "for key, revision, data in ():"),
+        Change(_SLOT_MOVES, "for key, revision, data in part.results:", "for key, revision, data in ():"),
         check=("rejected requests", "exactly once"),
     ),
     _mutant(
@@ -157,14 +160,14 @@ MUTANTS: Final = (
     _mutant(
         "release_ignores_locks",
         "Atomicity: slots move while a prepared transaction holds locks in them, so its writes are lost",
-        Change(_STORE, " and not self.prepared.touches(start, end)", ""),
+        Change(_SLOT_MOVES, "if store.prepared.touches(move.start, move.end):", "if False:"),
         check="slot ownership",
     ),
     _mutant(
         "commit_ignores_ownership",
         "No lost updates: a shard applies a commit to an object whose slot has moved",
         Change(
-            _STORE,
+            _STATE,
             "                if not ownership.owns(slot):\n",
             "                if False:\n",
         ),
@@ -173,19 +176,19 @@ MUTANTS: Final = (
     _mutant(
         "tasks_stay_behind",
         "Tasks run: scheduled tasks do not move with their slot",
-        Change(_STORE, "self.tasks.adopt(part.tasks)", "pass"),
+        Change(_SLOT_MOVES, "store.tasks.adopt(part.tasks)", "pass"),
         check=("dead letters", "tasks"),
     ),
     _mutant(
         "adopt_keeps_lower_revision",
         "Revisions increase: the target continues below the revisions of the objects that it has adopted",
-        Change(_STORE, "self.revision = max(self.revision, source.revision)", "pass"),
+        Change(_SLOT_MOVES, "store.revision = max(store.revision, source.revision)", "pass"),
         check=("watch order", "revision order"),
     ),
     _mutant(
         "purge_keeps_objects",
         "A move frees storage: the source keeps the objects of released slots",
-        Change(_STORE, "for key in command.objects:", "for key in ():"),
+        Change(_SLOT_MOVES, "for key in command.objects:", "for key in ():"),
         check="liveness",
     ),
     _mutant(
@@ -209,7 +212,9 @@ MUTANTS: Final = (
     _mutant(
         "recovered_shard_reuses_revisions",
         "Revisions: a recovered shard continues from its survivor's revision, which the lost nodes had passed",
-        Change(_STORE, "self.prepare_restore(max(first_index - self.revision, 1))", "self.prepare_restore(0)"),
+        Change(
+            _STORE_RECOVERY, "prepare_restore(store, max(first_index - store.revision, 1))", "prepare_restore(store, 0)"
+        ),
         check="shard recovery",
     ),
     _mutant(
@@ -239,7 +244,7 @@ MUTANTS: Final = (
     _mutant(
         "watch_stays_on_former_shard",
         "Watches deliver the final state: a shard releases a slot without telling the nodes that watch its objects",
-        Change(_STORE, "self.recent_writes.reset()  # Watches must follow", "pass  # Watches must follow"),
+        Change(_SLOT_MOVES, "store.recent_writes.reset()  # Watches must follow", "pass  # Watches must follow"),
         check="stale watch",
     ),
     _mutant(

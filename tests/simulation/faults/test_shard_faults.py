@@ -22,7 +22,8 @@ from quorate.lab.simulation.workloads.objects import restores
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.marks import soak
 from tests.support.simulation.seeds import run_seed
 

@@ -6,7 +6,8 @@ import msgspec
 
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.commands import Command, make_result_key, object_key
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 
 NOW_MS = 1_800_000_000_000
 APPLES = object_key(ObjectName("stock", "apples"))

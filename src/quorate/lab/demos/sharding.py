@@ -26,7 +26,8 @@ from quorate.services.objects.store.commands import (
     object_key,
     object_slot,
 )
-from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 
 ACCOUNT: Final = object_key(ObjectName("account", "ann"))
 SLOT: Final = object_slot(ACCOUNT)

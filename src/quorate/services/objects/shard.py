@@ -44,7 +44,8 @@ from quorate.services.objects.routing.shard_client import ShardClient
 from quorate.services.objects.schemas.backfill import IndexBackfill
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, make_result_key
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.tasks.activity_runner import ActivityRunner
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler

@@ -11,7 +11,7 @@ from quorate.lab.simulation.runtime.machine import EPOCH_MS
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.objects.protocol.task_info import TaskInfo, TaskPage
-from quorate.services.objects.store.store import SWEEP_BATCH_SIZE
+from quorate.services.objects.store.state import SWEEP_BATCH_SIZE
 from tests.support.objects.releases import load_source
 from tests.support.objects_cluster import Cluster
 

@@ -18,7 +18,8 @@ from quorate.services.objects.store.commands import (
     RetryTask,
     Task,
 )
-from quorate.services.objects.store.store import Aborted, ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import Aborted, ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import place_tasks
 from quorate.services.objects.tasks import task_manager, task_scheduler
 from quorate.services.objects.tasks.task_manager import TaskAccess

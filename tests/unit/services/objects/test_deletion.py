@@ -8,9 +8,10 @@ import pytest
 
 import quorate
 from quorate.objects.protocol.messages import TaskSpec
-from quorate.services.objects.store import store as store_module
+from quorate.services.objects.store import state as state_module
 from quorate.services.objects.store.commands import Commit, Sweep, Task
-from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, restore_store
 
 DELETE_APPLES = Commit((), ((APPLES, None),), deleted=(APPLES,))
@@ -46,7 +47,7 @@ def test_deletion_cancels_the_tasks_of_the_object(origin: bytes, url: str, is_ti
 
 
 def test_many_tasks_are_cancelled_immediately_and_removed_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "SWEEP_BATCH_SIZE", 4)
+    monkeypatch.setattr(state_module, "SWEEP_BATCH_SIZE", 4)
     store = ObjectsStore()
     apply(store, Sweep(0), Commit((), tasks=(TIMER,) * 11), DELETE_APPLES)
     store = restore_store([*store.snapshot()])

@@ -26,7 +26,7 @@ from quorate.services.objects.execution.result import (
 )
 from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES, LeaderForwarder
 from quorate.services.objects.routing.messages import ForwardRequest, PeerMessage, PeerMessenger
-from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
+from quorate.services.objects.store.state import MAX_CLOCK_SKEW_MS
 from quorate.services.objects.tasks.activity_runner import MAX_POSTS_PER_HOST
 from quorate.services.objects.transactions import attempt
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster

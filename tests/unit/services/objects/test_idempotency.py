@@ -15,7 +15,8 @@ from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.store.commands import CachedResult, Commit, Sweep, make_result_key
-from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, ObjectsStore
+from quorate.services.objects.store.state import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import task_key
 from tests.support.objects.store_helpers import NOW_MS, apply, restore_store, result_key
 from tests.support.objects_cluster import APPLES, PEARS, Cluster

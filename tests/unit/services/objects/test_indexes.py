@@ -17,7 +17,7 @@ from quorate.services.objects.http.listener import HttpListener
 from quorate.services.objects.routing import listing
 from quorate.services.objects.store import indexes
 from quorate.services.objects.store.commands import Commit
-from quorate.services.objects.store.store import Aborted, AbortReason
+from quorate.services.objects.store.state import Aborted, AbortReason
 from tests.support.objects.releases import load_source
 from tests.support.objects_cluster import Cluster
 

@@ -31,7 +31,8 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, ObjectsStore
+from quorate.services.objects.store.state import Aborted
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, restore_store, result_key
 
 ATTEMPT = Attempt(b"first", 0, NOW_MS + 10)

@@ -12,13 +12,8 @@ from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.store import result_cache
 from quorate.services.objects.store.commands import Commit, Postpone, Task, object_key
 from quorate.services.objects.store.snapshot import FORMAT_VERSION
-from quorate.services.objects.store.store import (
-    MAX_CLOCK_SKEW_MS,
-    RESULT_RETENTION_MS,
-    Aborted,
-    AbortReason,
-    ObjectsStore,
-)
+from quorate.services.objects.store.state import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import TaskIndex
 from tests.support.objects.store_helpers import APPLES, NOW_MS, PEARS, apply, restore_store, result_key
 

@@ -28,7 +28,8 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import marker_of, place_tasks, task_slot
 from tests.support.objects.store_helpers import NOW_MS, apply, restore_store, result_key
 

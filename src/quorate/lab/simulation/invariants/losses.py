@@ -21,7 +21,8 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import Commit, object_key, object_slot
-from quorate.services.objects.store.slot_moves import cached_result_slot, task_row_slot
+from quorate.services.objects.store.result_cache import cached_result_slot
+from quorate.services.objects.store.slot_moves import task_row_slot
 from quorate.services.objects.store.store import ObjectsStore
 
 

@@ -42,7 +42,8 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState, StateRange
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import task_slot
 
 RECOVERIES_KEY: Final = "in-doubt transactions recovered"

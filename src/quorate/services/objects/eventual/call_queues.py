@@ -28,7 +28,7 @@ from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.result import over_quota, too_large
 from quorate.services.objects.store.commands import object_key, object_slot
-from quorate.services.objects.store.store import MAX_STATE_BYTES
+from quorate.services.objects.store.state import MAX_STATE_BYTES
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 

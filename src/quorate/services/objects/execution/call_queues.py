@@ -64,14 +64,8 @@ from quorate.services.objects.store.commands import (
     parse_object_key,
     request_fingerprint,
 )
-from quorate.services.objects.store.store import (
-    MAX_COMMIT_BYTES,
-    MAX_STATE_BYTES,
-    Aborted,
-    AbortReason,
-    ApplyResult,
-    ObjectsStore,
-)
+from quorate.services.objects.store.state import MAX_COMMIT_BYTES, MAX_STATE_BYTES, Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.workers.client import WorkerClient
 
 MAX_BATCH_SIZE: Final = 256

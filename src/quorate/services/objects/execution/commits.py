@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, Protocol, TypeAlias
 
 from quorate.services.api import Cost, Flows, Group, RejectReason
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
 
 MAX_SIMPLE_ROWS: Final = 32
 """A commit that writes at most this many objects and tasks needs no `Cost`."""

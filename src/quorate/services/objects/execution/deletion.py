@@ -30,7 +30,8 @@ from quorate.services.objects.store.commands import (
     object_key,
     request_fingerprint,
 )
-from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 
 LEADER_POLL_S: Final = 0.02
 REJECTION_BACKOFF_S: Final = 0.25

@@ -20,7 +20,8 @@ import msgspec
 from quorate.services.common.quota import StorageQuota
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Table
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, Commit, time_prefix
-from quorate.services.objects.store.store import RESULT_RETENTION_MS, TASK_INDEX_BYTES, ObjectsStore
+from quorate.services.objects.store.state import RESULT_RETENTION_MS, TASK_INDEX_BYTES
+from quorate.services.objects.store.store import ObjectsStore
 
 
 def opaque_key_bytes(store: ObjectsStore) -> int:

@@ -14,13 +14,13 @@ from quorate.services.api import Group, RejectReason
 from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import SetFence, Sweep, key_timestamp_ms, time_prefix
-from quorate.services.objects.store.store import (
+from quorate.services.objects.store.state import (
     RESULT_RETENTION_MS,
     STRICT_CLOCK_SKEW_MS,
     SWEEP_BATCH_SIZE,
     ApplyResult,
-    ObjectsStore,
 )
+from quorate.services.objects.store.store import ObjectsStore
 
 MAX_AHEAD_MS: Final = RESULT_RETENTION_MS // 2
 """The store's time is set back when it is further ahead of the leader's clock than this."""

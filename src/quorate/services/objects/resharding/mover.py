@@ -35,7 +35,8 @@ from quorate.services.objects.routing.messages import OfferOutcome, OfferSlots, 
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
 from quorate.services.objects.store.commands import Adopt, Drain, MoveCommand, Purge, Release
 from quorate.services.objects.store.ownership import SlotState
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.sharded import RouterHost
 
 _log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from quorate.services.objects.resharding.mover import MovingShard
 from quorate.services.objects.routing.messages import ReconcileOutcome, ReconcileSlots
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient
 from quorate.services.objects.store.commands import Reconcile
-from quorate.services.objects.store.recovery import subtract_slots
+from quorate.services.objects.store.ownership import subtract_slots
 from quorate.services.sharded import Reconciliation
 
 

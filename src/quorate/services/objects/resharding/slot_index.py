@@ -25,7 +25,8 @@ from quorate.services.objects.store.commands import (
     key_timestamp_ms,
     object_slot,
 )
-from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
+from quorate.services.objects.store.result_cache import cached_result_slot
+from quorate.services.objects.store.slot_moves import decision_row_slot, task_row_slot
 from quorate.services.objects.store.store import ObjectsStore
 
 PART_BYTES: Final = 256 << 10

@@ -37,7 +37,7 @@ from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.store.commands import Attempt, Prepare, Reconcile, Resolve, Slot, StoredTask, Task
-from quorate.services.objects.store.store import Aborted, ApplyResult
+from quorate.services.objects.store.state import Aborted, ApplyResult
 from quorate.services.sharded import RouterHost
 
 
@@ -370,7 +370,7 @@ class ReconcileOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     """The state of a shard after a `Reconcile`."""
 
     slots: SlotSpans
-    """See `ObjectsStore.held_slots`."""
+    """See `State.held_slots`."""
     ownership_version: int
     lost_slots: SlotSpans
     in_doubt_count: int

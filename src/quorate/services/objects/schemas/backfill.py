@@ -33,7 +33,8 @@ from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import Commit, object_slot, parse_object_key
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.workers.client import WorkerClient
 
 _log = logging.getLogger(__name__)

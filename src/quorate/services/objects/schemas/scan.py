@@ -24,7 +24,8 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import ScannedParts, ScanParts
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.store.commands import SetFence, object_part, parts_of
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 
 NO_FENCE: Final = SchemaFence()
 

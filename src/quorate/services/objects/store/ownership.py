@@ -11,8 +11,10 @@ import re
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
+import msgspec
+
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.services.common.shard_map import SlotMove
+from quorate.services.common.shard_map import SlotMove, SlotSpans
 
 
 class SlotState(enum.IntEnum):
@@ -93,3 +95,29 @@ class Ownership:
     def ranges(self) -> tuple[StateRange, ...]:
         """Return the owned and the draining slots as sorted ranges."""
         return tuple((*run.span(), SlotState(run[0][0])) for run in _RUN.finditer(self._states) if run[0][0])
+
+
+class RecoveryState(msgspec.Struct, frozen=True, array_like=True):
+    """The part of an objects store's state that records the latest shard recovery in which it took part."""
+
+    first_index: int = 0
+    """The log index and revision at which the shard's epoch began. Lower ones may belong to a lost history."""
+    sealed_version: int = 0
+    """The slot moves up to this map version are ignored, and so are the `Reconcile` commands of lower versions."""
+    reconciled_version: int = 0
+    """The version of the last `Reconcile` that assigned slots."""
+    suspended_slots: SlotSpans | None = None
+    """While the store is suspended, the slots that it owned before."""
+    suspended_release: SlotMove | None = None
+    """Likewise, its `Ownership.released`."""
+    lost_slots: SlotSpans = ()
+    """The slots that the store was given in its latest recovery although it did not have their rows."""
+
+
+def subtract_slots(slots: Iterable[tuple[int, int]], excluded: Iterable[tuple[int, int]] = ()) -> SlotSpans:
+    """Return the slots that are not excluded, as sorted spans that do not touch each other."""
+    is_included = bytearray(SLOT_COUNT)
+    for spans, value in ((slots, b"\1"), (excluded, b"\0")):
+        for start, end in spans:
+            is_included[start:end] = value * (end - start)
+    return tuple(run.span() for run in re.finditer(rb"\x01+", is_included))

@@ -1,4 +1,4 @@
-"""The state and the rules with which the stores agree on slot ownership again after a shard was recovered.
+"""Prepares a store for a restore or a shard recovery, and makes the stores agree on slot ownership again.
 
 A recovered store may have missed any number of slot moves, so it starts *suspended*: it owns no slot, and therefore
 serves no request and decides no transaction. A `Reconcile` command gives it the slots that the map assigns to it.
@@ -12,36 +12,102 @@ Its revision then jumps like that of a recovered shard, because a recovered targ
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
-
 import msgspec
 
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.services.common.shard_map import SlotMove, SlotSpans
+from quorate.services.common.schema_registry import SchemaFence
+from quorate.services.common.shard_map import SlotSpans
+from quorate.services.common.table import Table
+from quorate.services.objects.store.commands import (
+    TIMESTAMP_BYTES,
+    Reconcile,
+    key_timestamp_ms,
+    object_slot,
+)
+from quorate.services.objects.store.ownership import Ownership, RecoveryState, SlotState, subtract_slots
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult, State
 
 
-class RecoveryState(msgspec.Struct, frozen=True, array_like=True):
-    """The part of an objects store's state that records the latest shard recovery in which it took part."""
+def prepare_restore(store: State, revision_bump: int) -> None:
+    """Pause outbound requests and, unless `revision_bump` is 0, give every object a new revision.
 
-    first_index: int = 0
-    """The log index and revision at which the shard's epoch began. Lower ones may belong to a lost history."""
-    sealed_version: int = 0
-    """The slot moves up to this map version are ignored, and so are the `Reconcile` commands of lower versions."""
-    reconciled_version: int = 0
-    """The version of the last `Reconcile` that assigned slots."""
-    suspended_slots: SlotSpans | None = None
-    """While the store is suspended, the slots that it owned before."""
-    suspended_release: SlotMove | None = None
-    """Likewise, its `Ownership.released`."""
-    lost_slots: SlotSpans = ()
-    """The slots that the store was given in its latest recovery although it did not have their rows."""
+    Any object may have been rolled back. The original cluster may have sent or cancelled a pending request since
+    the backup, and it may still be running.
+
+    Prepared transactions and decisions are kept, and are resolved as after a crash. `Resolve` does not validate
+    again, so the new revisions do not affect it.
+    """
+    store.outbound_paused, store.outbound_resumed = True, False
+    store.set_fence(SchemaFence())  # The restored registry may be older, and would reuse this fence's version.
+    if revision_bump:
+        store.revision += revision_bump
+        for key in store.objects.keys(b"", None, len(store.objects)):
+            row = store.objects.get(key)
+            assert row is not None
+            store.objects.put(key, store.revision, row[1])
+    for key in store.tasks.rows.keys(b"", None, len(store.tasks)):
+        store.tasks.mark_possibly_started(key, store.revision)
 
 
-def subtract_slots(slots: Iterable[tuple[int, int]], excluded: Iterable[tuple[int, int]] = ()) -> SlotSpans:
-    """Return the slots that are not excluded, as sorted spans that do not touch each other."""
-    is_included = bytearray(SLOT_COUNT)
-    for spans, value in ((slots, b"\1"), (excluded, b"\0")):
-        for start, end in spans:
-            is_included[start:end] = value * (end - start)
-    return tuple(run.span() for run in re.finditer(rb"\x01+", is_included))
+def start_epoch(store: State, first_index: int, map_version: int, *, has_data: bool) -> None:
+    """Suspend a recovered store, whose new epoch begins at log index and revision `first_index`."""
+    prepare_restore(store, max(first_index - store.revision, 1))
+    released = store.recovery.suspended_release or store.ownership.released
+    store.recovery = msgspec.structs.replace(
+        store.recovery,
+        first_index=first_index,
+        sealed_version=map_version,
+        suspended_slots=store.held_slots() if has_data else (),
+        suspended_release=released,
+    )
+    store.ownership = Ownership((), store.ownership.version)
+    store.recent_writes.reset()
+
+
+def reconcile(store: State, command: Reconcile) -> ApplyResult:
+    """Seal the store against the slot moves up to the command's version, and give it the command's slots, if any."""
+    state, version, slots = store.recovery, command.version, command.slots
+    if not all(0 <= start <= end <= SLOT_COUNT for start, end in slots or ()):
+        return Aborted(AbortReason.INVALID_COMMAND)
+    if version < state.sealed_version:
+        return Aborted(AbortReason.WRONG_SHARD)
+    if version > state.sealed_version:
+        store.outbound_resumed = False  # The operator has yet to review the tasks of the recovered shards.
+    if slots is None or version == state.reconciled_version:
+        store.recovery = msgspec.structs.replace(state, sealed_version=version)
+        return store.revision
+    held, released = store.held_slots(), state.suspended_release or store.ownership.released
+    is_unrecorded = released is not None and released.version > command.map_version
+    frozen = [(released.start, released.end)] if released is not None and is_unrecorded else []
+    # The map's version reaches that of a `Reconcile` when its recovery finishes, and has reported the lost slots.
+    unreported = state.lost_slots if state.reconciled_version > command.map_version else ()
+    lost = subtract_slots([*unreported, *subtract_slots(slots, [*held, *frozen])])
+    store.recovery = RecoveryState(state.first_index, version, version, lost_slots=lost)
+    owned = [(start, end, SlotState.OWNED) for start, end in slots]
+    # The mover purges a completed move once the map has recorded it. Until then, the target may still be lost.
+    to_purge = released if subtract_slots(frozen, slots) else None
+    store.ownership = Ownership(owned, max(store.ownership.version, command.map_version), to_purge)
+    _purge_foreign_rows(store, subtract_slots([(0, SLOT_COUNT)], [*slots, *frozen]))
+    store.revision = max(store.revision, command.min_revision) + 1
+    store.recent_writes.reset()
+    return store.revision
+
+
+def _purge_foreign_rows(store: State, spans: SlotSpans) -> None:
+    """Delete the rows of these slots. It scans every table, which only a recovery can afford."""
+
+    def keys(table: Table) -> list[bytes]:
+        return table.keys(b"", None, len(table))
+
+    foreign = Ownership([(start, end, SlotState.OWNED) for start, end in spans])
+    for key in keys(store.objects):
+        if foreign.owns(object_slot(key)):
+            store.reindex(key, None)
+            store.objects.delete(key)
+    stored_ms = {key[TIMESTAMP_BYTES:]: key_timestamp_ms(key) for key in keys(store.results.opaque_index)}
+    for start, end in spans:
+        store.results.purge(keys(store.results.rows), stored_ms, start, end)
+        store.tasks.purge(keys(store.tasks.rows), start, end)
+        store.decisions.purge(keys(store.decisions.table), start, end)
+        # A slot is released only without locks, so the lost part of the log has resolved these transactions.
+        store.prepared.purge(start, end)

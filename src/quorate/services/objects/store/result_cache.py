@@ -10,15 +10,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 from zlib import crc32
 
+import msgspec
+
 from quorate.services.common.table import ROW_OVERHEAD_BYTES, Rows, Table
 from quorate.services.objects.store.commands import (
     CHECKSUM_BYTES,
     OPAQUE_PREFIX,
     TIMESTAMP_BYTES,
+    CachedResult,
     key_timestamp_ms,
     time_prefix,
 )
-from quorate.services.objects.store.slot_moves import cached_result_caller, cached_result_slot, merge_results
 
 MAX_RESULTS: Final = 500_000
 MAX_RESULTS_BYTES: Final = 256 << 20
@@ -30,6 +32,34 @@ storage quota bounds the excess.
 MAX_RANGES: Final = 8
 MIN_GAP_MS: Final = 60_000
 """Ranges that are closer than this are merged."""
+
+
+_decode_result: Final = msgspec.msgpack.Decoder(CachedResult).decode
+
+
+def cached_result_slot(data: bytes) -> int | None:
+    """Return the slot of an encoded `CachedResult`, or None if it has none. `Commit` does not check the encoding."""
+    try:
+        return _decode_result(data).slot
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+
+
+def cached_result_caller(data: bytes) -> str:
+    """Return the caller of an encoded `CachedResult`, which is empty if it has no name."""
+    try:
+        return _decode_result(data).caller or ""
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
+
+
+def merge_results(present: bytes, adopted: bytes) -> bytes:
+    """Return the result without a slot that replaces two different results with the same request id."""
+    # A result with a slot is newer than one that was already merged.
+    for data in (present, adopted):
+        if cached_result_slot(data) is not None:
+            return msgspec.msgpack.encode(msgspec.structs.replace(_decode_result(data), slot=None))
+    return present
 
 
 class EvictedRanges:

@@ -1,4 +1,4 @@
-"""The rules by which slots move between the stores of two shards, and the checks of the commands that move them.
+"""Checks and applies the commands with which slots move between the stores of two shards.
 
 1. If prepared transactions hold locks in the slots, the source logs `Drain`, and waits until they are resolved.
 2. The source logs `Release`. No shard owns the slots now, so their rows are frozen.
@@ -32,37 +32,25 @@ from typing import Final
 import msgspec
 
 from quorate.objects.protocol.slots import SLOT_COUNT
-from quorate.services.common.shard_map import ShardId
+from quorate.services.common.shard_map import ShardId, SlotMove
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
     Adopt,
-    CachedResult,
     MoveCommand,
+    Purge,
+    Release,
     StoredTask,
     object_slot,
+    time_prefix,
 )
+from quorate.services.objects.store.ownership import SlotState
+from quorate.services.objects.store.result_cache import cached_result_slot
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult, State
 from quorate.services.objects.store.task_index import creation_revision, needs_marker, owner_of, task_slot
 from quorate.services.objects.store.two_phase import Decision
 
-_decode_result: Final = msgspec.msgpack.Decoder(CachedResult).decode
 _decode_task: Final = msgspec.msgpack.Decoder(StoredTask).decode
 _decode_decision: Final = msgspec.msgpack.Decoder(Decision).decode
-
-
-def cached_result_slot(data: bytes) -> int | None:
-    """Return the slot of an encoded `CachedResult`, or None if it has none. `Commit` does not check the encoding."""
-    try:
-        return _decode_result(data).slot
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return None
-
-
-def cached_result_caller(data: bytes) -> str:
-    """Return the caller of an encoded `CachedResult`, which is empty if it has no name."""
-    try:
-        return _decode_result(data).caller or ""
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return ""
 
 
 def task_row_slot(data: bytes) -> int:
@@ -73,16 +61,75 @@ def decision_row_slot(data: bytes) -> int:
     return _decode_decision(data).attempt.primary_slot
 
 
-def merge_results(present: bytes, adopted: bytes) -> bytes:
-    """Return the result without a slot that replaces two different results with the same request id."""
-    # A result with a slot is newer than one that was already merged.
-    for data in (present, adopted):
-        if cached_result_slot(data) is not None:
-            return msgspec.msgpack.encode(msgspec.structs.replace(_decode_result(data), slot=None))
-    return present
+def apply_move(store: State, command: MoveCommand) -> ApplyResult:
+    """Apply a `Drain`, `Release`, `Adopt` or `Purge`, unless it is invalid or belongs to an earlier move."""
+    if not _is_valid(command, store.shard):
+        return Aborted(AbortReason.INVALID_COMMAND)
+    ownership, move = store.ownership, command.move
+    if isinstance(command, Purge):
+        return _purge(store, command) if move == ownership.released else store.revision
+    if move.version <= max(ownership.version, store.recovery.sealed_version):
+        is_repeated = isinstance(command, Adopt) or move == ownership.released
+        return store.revision if is_repeated else Aborted(AbortReason.WRONG_SHARD)
+    if ownership.released is not None:
+        return Aborted(AbortReason.LOCKED)
+    foreign_count = ownership.count(move.start, move.end, SlotState.NOT_OWNED)
+    if foreign_count != (move.end - move.start if isinstance(command, Adopt) else 0):
+        return Aborted(AbortReason.WRONG_SHARD)
+    if isinstance(command, Adopt):
+        return _adopt(store, command)
+    if isinstance(command, Release):
+        return _release(store, move)
+    ownership.drain(move)
+    return store.revision
 
 
-def is_valid(command: MoveCommand, shard: ShardId) -> bool:
+def _release(store: State, move: SlotMove) -> ApplyResult:
+    if store.prepared.touches(move.start, move.end):
+        return Aborted(AbortReason.LOCKED)
+    store.ownership.release(move)
+    store.revision += 1
+    store.recent_writes.reset()  # Watches must follow their objects to the target.
+    return store.revision
+
+
+def _adopt(store: State, part: Adopt) -> int:
+    for row in part.objects:
+        store.reindex(row[0], row[2])
+        store.objects.put(*row)
+    for key, revision, data in part.results:
+        store.results.adopt(key, revision, data, time_prefix(part.stored_ms.get(key, 0)))
+    store.tasks.adopt(part.tasks)
+    store.decisions.adopt(part.decisions)
+    if (source := part.source) is not None:
+        store.revision = max(store.revision, source.revision)
+        store.clock_ms = max(store.clock_ms, source.clock_ms)
+        for start_ms, end_ms in source.evicted:
+            store.results.evicted.add(start_ms, end_ms)
+        store.time_ms = store.results.evicted.next_free_ms(store.time_ms)
+        store.inherit_outbound_pause(source.outbound_paused)
+        store.advance_fence(source.fence)
+        store.ownership.adopt(part.move)
+    store.revision += 1
+    return store.revision
+
+
+def _purge(store: State, command: Purge) -> int:
+    start, end = command.move.start, command.move.end
+    for key in command.objects:
+        if store.objects.get(key) is not None and start <= object_slot(key) < end:
+            store.reindex(key, None)
+            store.objects.delete(key)
+    store.results.purge(command.results, command.stored_ms, start, end)
+    store.tasks.purge(command.tasks, start, end)
+    store.decisions.purge(command.decisions, start, end)
+    if command.is_last:
+        store.ownership.released = None
+    store.revision += 1
+    return store.revision
+
+
+def _is_valid(command: MoveCommand, shard: ShardId) -> bool:
     """Return whether a command is meant for this shard, and carries only well-formed rows of its slots."""
     move = command.move
     if not 0 <= move.start <= move.end <= SLOT_COUNT or move.source == move.target:

@@ -11,8 +11,7 @@ from quorate.services.common.schema_registry import SchemaFence
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
-from quorate.services.objects.store.ownership import StateRange
-from quorate.services.objects.store.recovery import RecoveryState
+from quorate.services.objects.store.ownership import RecoveryState, StateRange
 
 FORMAT_VERSION: Final = 5
 TABLE_COUNT: Final = 8

@@ -51,7 +51,7 @@ from quorate.services.objects.routing.messages import CommandOutcome, DueActivit
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.store.commands import AttemptFailure, Commit, Postpone, StartAttempt, StoredTask
-from quorate.services.objects.store.store import AbortReason
+from quorate.services.objects.store.state import AbortReason
 from quorate.services.objects.store.task_index import queue_of, task_slot
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost

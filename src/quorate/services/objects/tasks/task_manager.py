@@ -41,7 +41,7 @@ from quorate.services.objects.store.commands import (
     TaskRole,
     parse_object_key,
 )
-from quorate.services.objects.store.store import AbortReason
+from quorate.services.objects.store.state import AbortReason
 from quorate.services.objects.store.task_index import is_dead_letter, task_slot
 
 MAX_BODY_BYTES: Final = 4 << 10

@@ -62,7 +62,8 @@ from quorate.services.objects.store.commands import (
     key_timestamp_ms,
     object_key,
 )
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import CALL_QUEUE, queue_of, task_slot
 from quorate.services.objects.tasks.activity_runner import LEASE_MS, ActivityRunner
 from quorate.services.objects.tasks.task_delivery import (

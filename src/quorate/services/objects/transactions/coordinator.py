@@ -47,7 +47,7 @@ from quorate.services.objects.routing.messages import (
 )
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, object_slot
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
 from quorate.services.objects.store.task_index import place_tasks, task_slot
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver

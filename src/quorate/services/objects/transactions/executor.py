@@ -64,7 +64,7 @@ from quorate.services.objects.store.commands import (
     parse_object_key,
     request_fingerprint,
 )
-from quorate.services.objects.store.store import MAX_COMMIT_BYTES, MAX_STATE_BYTES, Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.state import MAX_COMMIT_BYTES, MAX_STATE_BYTES, Aborted, AbortReason, ApplyResult
 from quorate.services.objects.store.task_index import task_slot
 from quorate.services.objects.transactions.advisory_locks import AdvisoryLocks
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS, MAX_READ_BYTES, TransactionAttempt

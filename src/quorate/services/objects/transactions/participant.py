@@ -28,7 +28,8 @@ from quorate.services.objects.routing.messages import (
     Vote,
 )
 from quorate.services.objects.store.commands import object_key, object_slot
-from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.transactions.replica import Replica
 
 MAX_RESPONSE_BYTES: Final = 1 << 20

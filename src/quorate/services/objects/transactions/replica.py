@@ -12,7 +12,8 @@ from quorate.services.objects.execution.call_queues import CallQueues
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.store.commands import Commit
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 
 
 class Replica(Protocol):

@@ -26,7 +26,7 @@ from quorate.services.objects.execution.commits import MAX_SIMPLE_ROWS, Callback
 from quorate.services.objects.routing.messages import AskOutcome, CommandOutcome, ResolveAttempts, Vote
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Decide, Forget, Resolve
-from quorate.services.objects.store.store import Aborted, AbortReason
+from quorate.services.objects.store.state import Aborted, AbortReason
 from quorate.services.objects.transactions.replica import Replica
 
 IN_DOUBT_MS: Final = 500

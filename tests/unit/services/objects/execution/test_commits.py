@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
 from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, submit_commit
-from quorate.services.objects.store.store import Aborted, AbortReason
+from quorate.services.objects.store.state import Aborted, AbortReason
 from tests.support.fake_groups import FakeGroupBase
 
 

@@ -14,7 +14,8 @@ from quorate.services.common.shard_map import ShardMap, SlotMove, SlotRange
 from quorate.services.objects.resharding.reconciliation import on_reconcile, reconcile_shards
 from quorate.services.objects.routing.messages import ReconcileSlots
 from quorate.services.objects.store.commands import Adopt, Command, Commit, EnableOutbound, Release, object_key
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.sharded import Reconciliation
 
 KEY = object_key(ObjectName("cell", "apples"))

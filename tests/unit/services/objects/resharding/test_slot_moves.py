@@ -15,6 +15,7 @@ from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.table import Table
 from quorate.services.objects.resharding import slot_index
 from quorate.services.objects.resharding.slot_index import SlotIndex
+from quorate.services.objects.store import state as state_module
 from quorate.services.objects.store import store as store_module
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
@@ -35,8 +36,10 @@ from quorate.services.objects.store.commands import (
     object_key,
     object_slot,
 )
-from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
-from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, ObjectsStore
+from quorate.services.objects.store.result_cache import cached_result_slot
+from quorate.services.objects.store.slot_moves import decision_row_slot, task_row_slot
+from quorate.services.objects.store.state import Aborted, AbortReason, ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from tests.support.marks import soak
 
 START_MS = 1_800_000_000_000
@@ -257,7 +260,7 @@ def test_interrupted_moves_match_one_store(seed: int, monkeypatch: pytest.Monkey
     monkeypatch.setattr(slot_index, "PART_BYTES", 3_000)
     monkeypatch.setattr(slot_index, "BATCH_BYTES", 15_000)
     monkeypatch.setattr(slot_index, "PAGE_ROWS", 5)
-    monkeypatch.setattr(store_module, "SWEEP_BATCH_SIZE", 2)
+    monkeypatch.setattr(state_module, "SWEEP_BATCH_SIZE", 2)
     model = Model(seed)
     weights = {
         model.write: 8,

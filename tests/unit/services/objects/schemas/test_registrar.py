@@ -27,7 +27,8 @@ from quorate.services.membership.commands import ChangeSchemas, Remove
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.objects.service import make_service
 from quorate.services.objects.store.commands import Adopt, Attempt, Commit, Prepare, SetFence
-from quorate.services.objects.store.store import Aborted, AbortReason, ObjectsStore
+from quorate.services.objects.store.state import Aborted, AbortReason
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.sharded import Router, RouterHost
 from tests.support.objects_cluster import Cluster, NullHttpServer
 

@@ -12,7 +12,7 @@ from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.slots import MAX_PARSED_VALUES, key_slot
 from quorate.services.objects.execution.result import RequestResult, is_recorded
 from quorate.services.objects.store.commands import request_fingerprint
-from quorate.services.objects.store.store import MAX_STATE_BYTES
+from quorate.services.objects.store.state import MAX_STATE_BYTES
 from quorate.services.objects.transactions.attempt import MAX_OBJECTS
 from tests.unit.services.objects.transactions.bank import Bank
 

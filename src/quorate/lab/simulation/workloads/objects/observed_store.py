@@ -20,7 +20,8 @@ from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.indexes import IndexTable
 from quorate.services.objects.store.result_cache import ResultCache
 from quorate.services.objects.store.snapshot import SnapshotHeader
-from quorate.services.objects.store.store import ApplyResult, ObjectsStore
+from quorate.services.objects.store.state import ApplyResult
+from quorate.services.objects.store.store import ObjectsStore
 from quorate.services.objects.store.task_index import CALL_QUEUE
 from quorate.services.objects.store.task_table import TaskTable
 from quorate.services.objects.store.two_phase import Decisions
@@ -71,13 +72,13 @@ class ObservedStore(ObjectsStore):
             text = f"node {self._node}: (revision, log time) went backwards from {before} to {after}"
             self._checker.report_violation("revision order", text)
 
-    def _write(self, commit: Commit) -> int:
+    def write(self, commit: Commit) -> int:
         for task in commit.tasks:
             previous = self.tasks.find(task.predecessor) if task.spec.cron else None
             if previous is not None and previous.failure is None and task.spec.due_ms <= previous.spec.due_ms:
                 text = f"node {self._node}: the run after task {task.predecessor.decode()} is not due later than it"
                 self._checker.report_violation("cron tasks", text)
-        revision = super()._write(commit)
+        revision = super().write(commit)
         # Waiting for the final checks is not enough: a task that repeats forever exhausts the memory first.
         for task_id in commit.completed_tasks:
             if self.tasks.is_pending(task_id.encode()):
