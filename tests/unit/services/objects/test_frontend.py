@@ -156,7 +156,12 @@ def test_large_calls_are_not_forwarded_out_of_order_or_after_their_deadline(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost: set[int] = set()
-    monkeypatch.setattr(PeerMessenger, "send", lambda messenger, node, message: lost.add(message.call_id))
+
+    def lose(messenger: PeerMessenger, node: int, message: object) -> None:
+        if isinstance(message, ForwardRequest):
+            lost.add(message.call_id)
+
+    monkeypatch.setattr(PeerMessenger, "send", lose)
     machine, frontend = cluster.nodes.machine(cluster.follower), cluster.frontend(cluster.follower)
     calls = [
         cluster.simulation.start(machine, frontend.call(APPLES, "add", bytes(size), timeout_s=1.0))
