@@ -124,7 +124,8 @@ class Store(Protocol):
     def checksum_parts(self) -> Iterator[bytes]:
         """Iterate over the parts into which the state is divided for corruption checks.
 
-        The iterator must remain valid if commands are applied between two steps.
+        Together, they must cover all replicated state. The iterator must remain valid if commands are applied between
+        two steps.
 
         Returns:
             The opaque names of the parts, from the first to the last.

@@ -223,6 +223,7 @@ SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.lab.checking.etcd.watches",
             "quorate.net.grpc.client.connection",
             "quorate.services.etcd.frontend",
+            "quorate.services.etcd.store.checksum",
             "quorate.services.etcd.store.store",
             "quorate.services.etcd.watch.manager",
             "quorate.services.etcd.watch.range_index",

@@ -15,7 +15,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate
 from struct import error as struct_error
 from typing import Final
 from zlib import crc32
@@ -46,6 +45,7 @@ from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.store import commands as command
 from quorate.services.etcd.store.auth_store import AuthStore
+from quorate.services.etcd.store.checksum import PartKind, encode_data, history_part, key_parts, lease_parts
 from quorate.services.etcd.store.export import StoreExport
 from quorate.services.etcd.store.lazy_response import LazyResponse, TxnResult, WriteResult, write_response
 from quorate.services.etcd.store.pinned_read import PinnedRead, RevisionPin, RevisionPins
@@ -92,10 +92,6 @@ role.
 MAX_ALARMS: Final = 100
 """Each member has at most two alarms, but a request may name any member ID."""
 
-_CHECKSUM_PART_KEYS: Final = 500
-_CHECKSUM_PART_BYTES: Final = 1 << 20
-"""A checksum part gets no more keys once its values exceed this size."""
-_AUTH_CHECKSUM_PART: Final = bytes(2)
 
 Handler = Callable[[bytes], "Result | Steps[Result]"]
 """Applies a command and returns its result, or steps that produce the result if the command is long. For a malformed
@@ -343,23 +339,17 @@ class EtcdStore:
             self._keyspace.sizes.skip_to(self.revision)
 
     def checksum_parts(self) -> Iterator[bytes]:
-        """Yield the descriptors of the parts that `checksum` covers.
-
-        Each is a two-byte key count followed by the first key of a range. The last has a count of 0, and stands for the
-        users and roles.
-        """
-        start = b""
-        while True:
-            versions = self._current_versions(start, _CHECKSUM_PART_KEYS + 1)
-            sizes = accumulate(len(version.value) for version in versions)
-            count = next(
-                (count for count, size in enumerate(sizes, 1) if size > _CHECKSUM_PART_BYTES), _CHECKSUM_PART_KEYS
-            )
-            yield count.to_bytes(2) + start
-            if count >= len(versions):
-                yield _AUTH_CHECKSUM_PART
-                return
-            start = versions[count].key
+        """Yield the parts of the keys, of the history up to the current revision, of the leases and of the users."""
+        encode = msgspec.msgpack.encode
+        yield from map(encode, key_parts(self._keyspace))
+        revision, offset, last_revision = 1, 0, self.revision
+        while 0 < revision <= last_revision:
+            if revision < self.compacted_revision:
+                revision, offset = self.compacted_revision, 0
+            part, revision, offset = history_part(self._keyspace, self.compacted_revision, revision, offset)
+            yield encode(part)
+        yield from map(encode, lease_parts(self._keyspace))
+        yield encode((PartKind.AUTH, b"", []))
 
     def checksum(self, part: bytes) -> int:
         """Return a CRC-32 of one part of the current state, combined with counters that reflect every change."""
@@ -369,16 +359,15 @@ class EtcdStore:
             self.time_ms,
             self._lease_epoch,
             self.size_bytes,
+            len(self.leases),
             self.alarms,
         )
-        if part == _AUTH_CHECKSUM_PART:
-            return crc32(self.auth_store.digest() + msgspec.msgpack.encode(counters))
-        return crc32(msgspec.msgpack.encode((counters, self._current_versions(part[2:], int.from_bytes(part[:2])))))
-
-    def _current_versions(self, start: bytes, limit: int) -> list[KeyVersion]:
-        """Return the current versions of up to `limit` keys, starting at `start`."""
-        versions = map(self._keyspace.latest, self._keyspace.live_keys.take(start, None, limit))
-        return [version for version in versions if version is not None]
+        decoded = msgspec.msgpack.decode(part, type=tuple[PartKind, bytes, list[int]])
+        if decoded[0] is PartKind.AUTH:
+            data = self.auth_store.digest()
+        else:
+            data = encode_data(self._keyspace, self.compacted_revision, decoded)
+        return crc32(data, crc32(msgspec.msgpack.encode(counters)))
 
     def stats(self) -> dict[str, int]:
         return {

@@ -279,10 +279,13 @@ class ObjectsStore(State):
 
     def snapshot(self) -> SnapshotWriter:
         """Begin a snapshot of the current state. Only one may be open at a time, so exhaust or close it."""
-        tables = self._tables()
-        row_counts = tuple(map(len, tables))
+        return SnapshotWriter(self._header(), self._tables())
+
+    def _header(self) -> SnapshotHeader:
+        """Return all replicated state outside the tables, for snapshots and checksums alike."""
+        row_counts = tuple(map(len, self._tables()))
         evicted = tuple(self.results.evicted.ranges)
-        header = SnapshotHeader(
+        return SnapshotHeader(
             FORMAT_VERSION,
             self.revision,
             self.time_ms,
@@ -301,7 +304,6 @@ class ObjectsStore(State):
             self.recovery,
             self.fence,
         )
-        return SnapshotWriter(header, tables)
 
     def restore(self) -> SnapshotLoader:
         tasks, decisions, results, indexes = TaskTable(), Decisions(), ResultCache(), IndexTable()
@@ -347,11 +349,7 @@ class ObjectsStore(State):
 
     def checksum(self, part: bytes) -> int:
         table_index, start, end = msgspec.msgpack.decode(part, type=tuple[int, bytes, bytes | None])
-        crc = crc32(b"%d %d" % (self.revision, self.time_ms))
-        if table_index == _DECISIONS_TABLE_INDEX:
-            ownership = self.ownership.version, self.ownership.ranges(), self.ownership.released, self.recovery
-            crc = crc32(msgspec.msgpack.encode((self.clock_ms, *ownership)), crc)
-        return self._tables()[table_index].checksum(start, end, crc)
+        return self._tables()[table_index].checksum(start, end, crc32(msgspec.msgpack.encode(self._header())))
 
     def stats(self) -> dict[str, int]:
         return {

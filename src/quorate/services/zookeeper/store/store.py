@@ -25,6 +25,8 @@ from struct import error as struct_error
 from typing import Final
 from zlib import crc32
 
+import msgspec
+
 from quorate.common.runtime import format_version
 from quorate.common.runtime.steps import Steps
 from quorate.net.wire.zookeeper.errors import ErrorCode
@@ -63,6 +65,9 @@ _unpack_header: Final = COMMAND_HEADER.unpack_from
 _unpack_size: Final = Struct(">I").unpack_from
 _HEADER_BYTES: Final = COMMAND_HEADER.size
 _MAX_CALLER_CACHE_BYTES: Final = 8 << 20
+_SESSIONS_PART_PREFIX: Final = b"sessions "
+"""Starts a checksum part that lists session ids. The other parts list paths, which start with a slash."""
+_CHECKSUM_PART_SESSIONS: Final = 500
 _CHECKSUM_PART_ZNODES: Final = 500
 _CHECKSUM_PART_BYTES: Final = 1 << 20
 """A checksum part ends once the data and ACLs of its znodes have this size."""
@@ -471,7 +476,7 @@ class ZooKeeperStore:
             del commands[: len(self.apply(commands, self.time_ms))]
 
     def checksum_parts(self) -> Iterator[bytes]:
-        """Yield batches of znode paths to pass to `checksum`. Znodes that are deleted during the iteration are skipped.
+        """Yield batches of znode paths, and then of session ids. Znodes that are deleted meanwhile are skipped.
 
         The parts list explicit paths because the order of children differs between replicas.
         """
@@ -494,13 +499,20 @@ class ZooKeeperStore:
                     yield b"\0".join(paths)
                     paths, remaining_bytes = [], _CHECKSUM_PART_BYTES
         yield b"\0".join(paths)
+        session_ids = [*self.sessions]
+        for start in range(0, len(session_ids), _CHECKSUM_PART_SESSIONS):
+            batch = session_ids[start : start + _CHECKSUM_PART_SESSIONS]
+            yield _SESSIONS_PART_PREFIX + b" ".join([b"%d" % session_id for session_id in batch])
 
     def checksum(self, part: bytes) -> int:
-        """Return a CRC-32 of the znodes in `part` and of the store's counters.
+        """Return a CRC-32 of the znodes or sessions in `part` and of the store's counters.
 
         A znode that exists on only one replica is detected through the stat of its parent.
         """
         fields = [b"%d %d %d %d" % (self.zxid, self.time_ms, self.tree.node_count, len(self.sessions))]
+        if part.startswith(_SESSIONS_PART_PREFIX):
+            sessions = [self.sessions.get(int(number)) for number in part[len(_SESSIONS_PART_PREFIX) :].split()]
+            return crc32(fields[0] + msgspec.msgpack.encode(sessions))
         for path in part.split(b"\0"):
             node = self.tree.get(path)
             if node is not None:
