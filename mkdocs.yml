@@ -205,6 +205,7 @@ nav:
       - reference/glossary.md
   - Internals:
       - internals/index.md
+      - internals/objects.md
       - internals/design.md
       - internals/flow-control.md
       - internals/storage.md

@@ -13,9 +13,9 @@ For every value that an annotation allows, decoding returns an equal value with 
 that were shared are shared again, and no `__init__` or `__post_init__` runs. Any other value is rejected during
 encoding, with an error that gives its path. Equal values produce equal bytes on every node.
 
-The encoding is MessagePack. A value whose class is exactly the declared one is encoded as msgspec would encode it, so
-the snapshots and logs of Quorate 0.1 remain readable. Anything that MessagePack cannot represent becomes a *marker*,
-which is an extension of type 1 that holds a name and arguments:
+The encoding is MessagePack. A value whose class is exactly the declared one is encoded as msgspec would encode it.
+Anything that MessagePack cannot represent becomes a *marker*, which is an extension of type 1 that holds a name and
+arguments:
 
 - `same`: a reference to an earlier object, by its number among the mutable objects in encoding order.
 - `class`: an object whose class is not the one implied by the annotation. It holds the class name and the object.

@@ -2,7 +2,7 @@
 
 User code need not be deterministic, because it never runs in the state machine. A worker process executes it, and only
 the result is replicated, together with the revisions that it read. The store rejects the result if one of those
-revisions has changed. See sections 11 and 13 of docs/internals/design.md.
+revisions has changed. docs/internals/objects.md follows a call and a transaction through these modules.
 
 Start with `router`, which runs once on every node, and `shard`, which runs once for each replica. They connect these
 parts:
@@ -17,13 +17,4 @@ parts:
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
 - `service` registers the service with a node, and `monitoring` declares its conditions and metrics.
-
-A call such as `POST /stock/apples/take` takes this path:
-
-1. `http.listener.HttpListener` parses the request and passes it to `router.ObjectsRouter.submit_call`.
-2. `routing.leader_forwarder` assigns a request id if there is none, and sends the call to its shard's leader.
-3. On the leader, `execution.call_queues` batches it with other waiting calls to the same object.
-4. `workers.client` sends the batch to a worker process, where `quorate.objects.worker.executor` runs the method.
-5. The leader proposes the new state and the results as one `Commit`, through `execution.commits`.
-6. Every replica applies the commit in `store.store`. The leader then responds, through the node that received the call.
 """
