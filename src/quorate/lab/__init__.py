@@ -5,8 +5,9 @@ Start with `simulation`, which runs the production code under faults in virtual 
 - `checking` verifies that a history is linearizable or serializable.
 - `comparison` measures the protocols against each other in the simulator.
 - `textbook` implements single-decree Paxos, FloodSet and two-phase commit for teaching.
-- `interactive` runs a protocol step by step for `quorate lab`, whose HTTP API is in `server`.
-- `player` defines the frames that the browser draws.
+- `interactive` runs a protocol step by step for `quorate lab`, whose HTTP API is in `server` and whose page
+  is in `static/`.
+- `player` defines the frames that the browser draws, and has the script that draws them.
 - `demos` holds the scenarios of `quorate demo` and `quorate lab`.
 - `exercises` checks a reader's code for `quorate exercise`.
 """

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from dataclasses import replace
 from http import HTTPStatus
+from importlib.resources import files
 from typing import Final
 
 import msgspec
@@ -34,6 +35,7 @@ from quorate.lab.interactive.run import Rule
 from quorate.lab.interactive.session import Session
 from quorate.lab.interactive.systems import PROTOCOLS
 from quorate.lab.player.frames import Frame, digest_of
+from quorate.lab.player.page import PLAYER_DIR
 from quorate.lab.player.text import Text, to_json
 from quorate.net.http1.messages import BadRequestError, HandlerResult, Request, Response, text_response
 from quorate.net.http1.rebinding import HostPolicy
@@ -41,6 +43,7 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http1.strict_input import parse_body, read_json_object, read_query
 from quorate.services.web import RESPONSE_HEADERS, load_page
 
+LAB_DIR: Final = files("quorate.lab") / "static"
 HOST: Final = "127.0.0.1"
 CACHED_SESSIONS: Final = 4
 
@@ -183,7 +186,7 @@ class LabServer:
             for each in PROTOCOLS.values()
         ]
         catalog = Catalog(protocols, {name: load_demo(name).summary for name in DEMO_NAMES})
-        self._pages = {**load_page("lab", "player"), "/-/catalog": _json_response(catalog)}
+        self._pages = {**load_page(LAB_DIR, PLAYER_DIR), "/-/catalog": _json_response(catalog)}
         options = HttpOptions(max_connections=64, max_body_bytes=4 * MAX_LINK_LENGTH, keep_alive_s=60)
         self._server = HttpServer(self._handle, options)
 

@@ -14,6 +14,8 @@ from typing import Final
 from quorate.lab.player.frames import Recording
 from quorate.lab.player.text import to_json
 
+PLAYER_DIR: Final = files("quorate.lab.player") / "static"
+
 _MOUNT_SCRIPT: Final = """
 for (const element of document.querySelectorAll(".quorate-recording")) {
   const language = (element.lang || navigator.language).startsWith("zh") ? "zh" : "en";
@@ -77,4 +79,4 @@ def player_style() -> str:
 
 
 def _read(name: str) -> str:
-    return (files("quorate.services.web") / "player" / name).read_text(encoding="utf-8")
+    return (PLAYER_DIR / name).read_text(encoding="utf-8")

@@ -67,7 +67,7 @@ from quorate.services.common.browse import (
     as_bytes,
     find_edit_obstacle,
 )
-from quorate.services.web import load_page
+from quorate.services.web import WEB_DIR, load_page
 
 Body = dict[str, Any] | None
 
@@ -140,7 +140,7 @@ class Console:
         self._connections = connections
         self._subscribers: FairShare[str] = FairShare()
         """The address of each open status stream."""
-        self._static_files = load_page("console")
+        self._static_files = load_page(WEB_DIR / "console")
         self._cache: dict[tuple[str, ...], tuple[int, int, Response]] = {}
         """Cached responses by query: the expiry time, the log index that the response reflects, and the response."""
         self._view_slots = asyncio.Semaphore(MAX_CONCURRENT_VIEWS)

@@ -2,9 +2,7 @@
 
 - `base/` has the colors, form controls, DOM helpers, and language and theme settings that the pages share.
 - `console/` is the cluster console, which each node serves on its admin listener.
-- `lab/` is the page of `quorate lab`.
 - `objects/` is the page for trying out replicated objects.
-- `player/` draws the frames of a run, in the laboratory, in the documentation and in standalone HTML files.
 
 A page's `index.html` is served at `/`. Its other files, and those in `base/`, are served under `/-/`.
 `CONTENT_SECURITY_POLICY` allows a page to run only these scripts, and to connect only to the node that served it.
@@ -15,11 +13,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from http import HTTPStatus
 from importlib.resources import files
+from importlib.resources.abc import Traversable
 from types import MappingProxyType
 from typing import Final
 
 from quorate.net.http1.messages import Response
 
+WEB_DIR: Final = files("quorate.services.web")
 CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -42,11 +42,11 @@ CONTENT_TYPES: Final[Mapping[str, str]] = MappingProxyType(
 """The content type for each file name extension."""
 
 
-def load_page(*directories: str) -> Mapping[str, Response]:
+def load_page(*directories: Traversable) -> Mapping[str, Response]:
     """Read the files in a page's directories and in `base/`, and return the GET response for each URL path."""
     responses = {}
-    for directory in ("base", *directories):
-        for file in files("quorate.services.web").joinpath(directory).iterdir():
+    for directory in (WEB_DIR / "base", *directories):
+        for file in directory.iterdir():
             path = "/" if file.name == "index.html" else f"/-/{file.name}"
             content_type = CONTENT_TYPES[file.name.rpartition(".")[2]]
             responses[path] = Response(HTTPStatus.OK, content_type, file.read_bytes(), RESPONSE_HEADERS)

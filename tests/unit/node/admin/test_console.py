@@ -12,6 +12,8 @@ from typing import Any, cast
 
 import pytest
 
+from quorate.lab.player.page import PLAYER_DIR
+from quorate.lab.server import LAB_DIR
 from quorate.lab.simulation.harness.cluster import SERVICE_GROUP
 from quorate.net.http1.messages import BadRequestError, Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
@@ -25,12 +27,11 @@ from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
 from quorate.services.membership.commands import DropGroup
-from quorate.services.web import CONTENT_SECURITY_POLICY, load_page
+from quorate.services.web import CONTENT_SECURITY_POLICY, WEB_DIR, load_page
 from tests.support.node.multi_group_cluster import Cluster
 from tests.support.node.simulated_cluster import ZooKeeperCluster
-from tests.support.paths import ROOT
 
-WEB_DIR = ROOT / "src" / "quorate" / "services" / "web"
+PAGE_DIRS = {"console": [WEB_DIR / "console"], "objects": [WEB_DIR / "objects"], "lab": [LAB_DIR, PLAYER_DIR]}
 HEADERS = {"host": "127.0.0.1:4181", "content-type": "application/json"}
 
 
@@ -261,9 +262,9 @@ def test_static_files_are_public_but_data_requires_a_known_host(token_dir: Path)
     assert isinstance(response, Response) and response.status is HTTPStatus.MISDIRECTED_REQUEST
 
 
-@pytest.mark.parametrize("directories", ["console", "objects", "lab player"])
-def test_pages_have_no_inline_scripts_or_external_resources(directories: str) -> None:
-    files = load_page(*directories.split())
+@pytest.mark.parametrize("name", PAGE_DIRS)
+def test_pages_have_no_inline_scripts_or_external_resources(name: str) -> None:
+    files = load_page(*PAGE_DIRS[name])
     page = files["/"].body.decode()
     assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=", page)
     for source in re.findall(r'(?:src|href)="([^"]+)"', page):
@@ -279,7 +280,7 @@ def test_pages_have_no_inline_scripts_or_external_resources(directories: str) ->
 
 
 def load_translations(language: str, page: str = "console") -> Mapping[str, str]:
-    table = json.loads((WEB_DIR / page / f"words.{language}.json").read_text(encoding="utf-8"))
+    table = json.loads((PAGE_DIRS[page][0] / f"words.{language}.json").read_text(encoding="utf-8"))
     assert isinstance(table, dict)
     return table
 
@@ -318,7 +319,8 @@ def test_every_event_and_reason_has_a_translation() -> None:
 @pytest.mark.parametrize("page", ["console", "lab"])
 def test_every_translation_key_is_defined_and_used(page: str) -> None:
     defined, used, prefixes = load_translations("en", page).keys(), set[str](), set[str]()
-    for file in [*(WEB_DIR / page).glob("*.js"), *(WEB_DIR / "base").glob("*.js")]:
+    files = [*PAGE_DIRS[page][0].iterdir(), *(WEB_DIR / "base").iterdir()]
+    for file in (file for file in files if file.name.endswith(".js")):
         text = file.read_text(encoding="utf-8")
         used |= {*re.findall(r'"([a-z][\w.-]*)"', text)}
         prefixes |= {*re.findall(r"t\(`([\w.]*)\$", text)}

@@ -101,7 +101,7 @@ from quorate.services.objects.routing.listing import KeyLister, weakest_consiste
 from quorate.services.objects.routing.watches import WatchHub
 from quorate.services.objects.schemas.registrar import SchemaRegistrar
 from quorate.services.objects.tasks.task_manager import TaskManager
-from quorate.services.web import load_page
+from quorate.services.web import WEB_DIR, load_page
 
 KEEP_ALIVE_S: Final = 75.0
 DRAIN_TIMEOUT_S: Final = 1.0
@@ -223,7 +223,7 @@ class HttpListener:
             config.memory,
         )
         config.connections.has_authentication = lambda: authenticate is not None
-        self._pages = load_page("objects")
+        self._pages = load_page(WEB_DIR / "objects")
         """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
         self._last_options: CallOptions | None = None
